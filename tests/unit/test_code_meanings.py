@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from docs.generator.code_meanings import MEANINGS
 from docs.generator.code_scan import Scan, scan, scan_product
-from metalk8s_expand.platform.code_meanings import MEANINGS
 
 # Expressions that the scan cannot resolve, by file name.
 EXPLAINED_EXPRESSIONS = {
@@ -41,7 +41,7 @@ def product() -> Scan:
 @pytest.mark.heavy
 def test_every_code_has_a_meaning(product: Scan) -> None:
     missing = {code: at for code, at in product.locations_by_code.items() if code not in MEANINGS}
-    assert missing == {}, "add them to platform/code_meanings.py, and run python docs/generate.py"
+    assert missing == {}, "add them to docs/generator/code_meanings.py, and run docs/generate.py"
 
 
 @pytest.mark.heavy

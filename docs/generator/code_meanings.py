@@ -1,7 +1,7 @@
 """What each code of an error, a problem, a warning, a note or a preflight finding means.
 
 ``docs/generate.py`` turns this into ``docs/errors.md``, and a test compares it with the codes in
-the source. The product never imports this module, so it adds nothing to the time of a command.
+the source.
 
 A meaning must hold wherever its code is used. The name of a preflight check is a code too, and its
 meaning comes from the check's docstring.
