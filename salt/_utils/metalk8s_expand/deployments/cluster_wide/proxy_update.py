@@ -118,7 +118,7 @@ def select_for_removal(
     possible_masters = [
         name
         for name, known_roles in {**leaving, **gone}.items()
-        if name not in masters and (not known_roles or roles.MASTER in known_roles)
+        if name not in masters and (set(known_roles) <= {roles.ETCD} or roles.MASTER in known_roles)
     ]
     if possible_masters:
         names.update(find_pending(cluster))
