@@ -102,7 +102,5 @@ def explain_interrupted_upgrade(
 def _has_verified_kubelet(node_obj: NodeObject) -> bool:
     """Return whether the Node has a kubelet, other than from a deployment that we hold back."""
     # A claim alone may be left from a killed run, and the cordon that of a later upgrade.
-    is_unverified = cordon.awaits_pod_test(node_obj) or not cordon.has_claimed_cordon(node_obj)
-    return health.is_deployed(node_obj) and not (
-        cordon.is_cordoned_by_us(node_obj) and is_unverified
-    )
+    is_held = cordon.is_cordoned_by_us(node_obj) and not cordon.has_claimed_cordon(node_obj)
+    return health.is_deployed(node_obj) and not (is_held or cordon.awaits_pod_test(node_obj))
