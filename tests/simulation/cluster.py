@@ -42,6 +42,7 @@ from tests.simulation.machines import (
     API_SERVER,
     ETCD,
     KUBELET,
+    KUBELET_VERSION,
     MINION,
     PORTS,
     Machine,
@@ -299,7 +300,8 @@ class Cluster:
     def repair(self):
         """Fix every firewall, sshd, version lock and Pod network, and let all Pods leave."""
         for machine in self.machines.values():
-            machine.has_version_lock = False
+            if machine.locked_version:
+                machine.locked_version = KUBELET_VERSION
             if machine.is_firewalled or machine.ssh_failure:
                 machine.is_firewalled, machine.ssh_failure = False, None
                 machine.stopped.clear()

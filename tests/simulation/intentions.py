@@ -47,6 +47,10 @@ class Intentions:
             self._leaving.difference_update(names)
             self._removed.difference_update(names)
 
+    @property
+    def has_unfinished_replacement(self):
+        return any(map(self._successors.get, self._unwanted))
+
     def is_settled(self, name):
         """Return whether neither a removal nor a deployment of a node is under way."""
         annotations = self._cluster.node(name)["metadata"]["annotations"]

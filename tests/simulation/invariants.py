@@ -188,6 +188,8 @@ def _is_goal_undone(cluster, outcome):
         node = cluster.kube.nodes_by_name.get(cluster.machines[outcome.fault.target].name, {})
         is_noticed = node.get("status", {}).get("conditions", [{}])[0].get("status") == "Unknown"
         return outcome.function != "remove_node" and not is_noticed
+    if _has_fault(outcome, world.API_SERVER_STOPS):
+        return outcome.function != "remove_node"
     if _has_fault(outcome, world.MEMBER_RETURNS):
         return outcome.did_blindly("wiped")
     if _has_fault(outcome, *world.RETURNS):

@@ -16,7 +16,7 @@ from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.platform.errors import DeployError, ExpandError
 from metalk8s_expand.platform.salt.keys import ACCEPTED
 from tests.fakes.nodes import forget_cordon_manager
-from tests.simulation.machines import API_SERVER, ETCD, KUBELET, KUBELET_VERSION
+from tests.simulation.machines import API_SERVER, ETCD, KUBELET
 
 KILL_CONTROLLER_MANAGER_STATE = "Kill kube-controller-manager on all master nodes"
 RESTART_COREDNS_STATE = "Restart CoreDNS pods"
@@ -145,8 +145,8 @@ class Job:
         self.cluster.minions.configure_proxy(self.machine)
         self.cluster.minions.give_secrets(self.node)
         self.machine.start(KUBELET)
-        if not self.machine.has_version_lock and self.machine.kubelet_version != KUBELET_VERSION:
-            self.machine.kubelet_version = KUBELET_VERSION
+        if self.machine.locked_version:
+            self.machine.kubelet_version = self.machine.locked_version
             self.cluster.controllers.restart_kubelet(self.node)
         self.cluster.record("kubelet started", self.node)
 

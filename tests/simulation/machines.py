@@ -64,8 +64,8 @@ class Machine:
     # Whether MetalK8s 133 has left its OS grains.
     has_old_grains: bool = False
     kubelet_version: str = KUBELET_VERSION
-    # Whether a deployment leaves another version in place.
-    has_version_lock: bool = True
+    # If set, a deployment installs this version of the kubelet.
+    locked_version: str = ""
     # What MetalK8s's own check of the host finds.
     conflict: str = ""
     # "installed" and "wiped", in order.

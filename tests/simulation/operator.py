@@ -308,8 +308,12 @@ class Operator:
         self.wait_until_idle()
         self.cluster.lift_cordons()
         self.require("updates_every_proxy", goals.check_proxies(self.cluster))
-        if self.execute("health").exit_code and not any(goals.check_health(self.cluster)):
-            self.require("reports_health_truthfully", ["the cluster is healthy"])
+        health = self.execute("health")
+        if health.exit_code and not any(goals.check_health(self.cluster)):
+            # Only the operator can end a replacement, even if other commands have done its work.
+            is_pending = health.codes == {"cluster-unhealthy", "removal-unfinished"}
+            if not (is_pending and self.cluster.intentions.has_unfinished_replacement):
+                self.require("reports_health_truthfully", ["the cluster is healthy"])
 
     def check_is_named(self, machine, *commands):
         """Each command must mention a machine that should not be running."""

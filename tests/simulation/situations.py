@@ -334,6 +334,16 @@ def remove_dead_successor_of_an_unfinished_replacement(cluster):
 
 
 @situation
+def remove_dead_voter_at_the_address_of_a_worker(cluster):
+    cluster.reinstall("cp-1", "fresh")
+    del cluster.pillar["nodes"]["cp-1"]
+    cluster.delete_node("cp-1")
+    cluster.addresses["w-2"] = cluster.addresses["cp-1"]
+    cluster.add_by_hand("w-2", "node")
+    return "remove_node cp-1 force=True"
+
+
+@situation
 def add_slow_worker_that_lacks_a_route(cluster):
     cluster.power_off("w-1")
     cluster.declare("w-2")
@@ -380,6 +390,12 @@ def add_worker_while_another_is_dead(cluster):
 @situation
 def redeploy_cordoned_worker(cluster):
     cluster.cordon("w-1")
+    return "expand w-1 redeploy=True"
+
+
+@situation
+def redeploy_worker_with_a_locked_kubelet(cluster):
+    cluster.machine("w-1").locked_version = "v0"
     return "expand w-1 redeploy=True"
 
 

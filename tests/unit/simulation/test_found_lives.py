@@ -291,3 +291,22 @@ def test_worker_does_not_join_at_the_address_of_a_voter(operator, cluster, is_re
     assert operator.run("expand").exit_code == 5
     assert_recovers(operator)
     assert [member.name for member in cluster.etcd.listed.values()] == ["boot", "cp-2"]
+
+
+def test_master_that_only_its_member_shows_leaves_the_proxies(operator, cluster):
+    cluster.reinstall("cp-1", "fresh")
+    del cluster.pillar["nodes"]["cp-1"]
+    cluster.delete_node("cp-1")
+
+    assert operator.run("remove_node cp-1 force=True").exit_code == 0
+
+    assert cluster.addresses["cp-1"] not in cluster.machine("w-1").proxy
+
+
+def test_wrong_kubelet_of_a_cordoned_node_is_not_taken_for_an_upgrade(operator, cluster):
+    cluster.cordon("w-1")
+    cluster.machine("w-1").locked_version = "v0"
+    operator.run("expand w-1 redeploy=True")
+    cluster.repair()
+
+    assert operator.run("expand w-1 redeploy=True").exit_code == 0
