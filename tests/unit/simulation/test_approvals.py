@@ -136,3 +136,112 @@ def test_repeated_redeployment_skips_the_finished_node(cluster, how, is_approved
 
     assert cluster.run(command)["retcode"] == 0
     assert len(cluster.deployments_of("w-1")) == 2
+
+
+@pytest.fixture(params=["before a change", "after a change"])
+def fail(request, cluster):
+    """Return a function that ends a run in its preflight, or kills it after an event."""
+
+    def run(command, kind, node):
+        if request.param == "after a change":
+            interrupt(cluster, command, kind, node)
+            return
+        cluster.machine(node).ssh_failure = "time-out"
+        assert cluster.run(command)["retcode"] != 0
+        cluster.machine(node).ssh_failure = None
+
+    return run
+
+
+def test_failed_run_does_not_approve_the_loss_of_a_taint(cluster, fail):
+    cluster.declare("w-2")
+    cluster.declare_like("w-2", "w-2", profile="tainted-worker")
+    command = approve(cluster, "plan w-2")
+    fail(command, "node created", "w-2")
+    cluster.pillar["profiles"]["tainted-worker"]["taints"] = []
+    assert_not_approved(cluster, command)
+
+
+def test_role_addition_that_another_request_has_finished_approves_no_drain(cluster, fail):
+    cluster.declare_like("w-1", "w-1", profile="control-plane-worker")
+    command = approve(cluster, "plan w-1 redeploy=True")
+    fail(command, "deployment started", "w-1")
+    assert cluster.expand("w-1", redeploy=True)["retcode"] == 0
+    assert_not_approved(cluster, command)
+
+
+def test_failed_run_does_not_approve_more_drains_at_a_time(cluster, fail):
+    cluster.add("w-2", "w-3")
+    command = approve(cluster, "plan w-1,w-2,w-3 redeploy=True max_parallel=1")
+    fail(command, "deployment started", "w-1")
+    assert_not_approved(cluster, command.replace("max_parallel=1", "max_parallel=3"))
+    assert cluster.run(command)["retcode"] == 0
+
+
+def test_run_that_fails_its_preflight_approves_no_remainder(cluster):
+    cluster.declare("w-2", "w-3")
+    command = approve(cluster, "plan w-2,w-3")
+    cluster.machine("w-2").ssh_failure = "time-out"
+    assert cluster.run(command)["retcode"] != 0
+    cluster.machine("w-2").ssh_failure = None
+    assert "error" not in cluster.call("register", "w-2")
+    assert_not_approved(cluster, command)
+
+
+def test_begun_removal_does_not_approve_that_of_a_node_deployed_since(cluster):
+    cluster.declare("w-2")
+    assert cluster.prepare("w-2")["retcode"] == 0
+    assert "error" not in cluster.call("register", "w-2")
+    command = approve(cluster, "remove_node w-2 dry_run=True")
+    interrupt(cluster, command, "wiped", "w-2")
+    assert cluster.expand("w-2")["retcode"] == 0
+    assert_not_approved(cluster, command)
+
+
+def test_begun_plan_outlasts_a_request_for_another_node(cluster):
+    cluster.declare("w-2", "w-3", "w-4")
+    command = approve(cluster, "plan w-2,w-3 max_parallel=1")
+    interrupt(cluster, command, "node created", "w-3")
+    assert cluster.expand("w-4")["retcode"] == 0
+    assert cluster.run(command)["retcode"] == 0
+
+
+def pass_a_day(cluster):
+    cluster.clock.time += 24 * 3600
+    cluster.wait(60)
+
+
+def test_begun_addition_approves_no_drain_of_its_new_node(cluster):
+    cluster.declare("w-2", "w-3")
+    command = approve(cluster, "plan w-2,w-3 redeploy=True max_parallel=1")
+    interrupt(cluster, command, "deployment started", "w-3")
+    pass_a_day(cluster)
+    assert_not_approved(cluster, command)
+
+
+@pytest.mark.parametrize(
+    ("meanwhile", "deployments"),
+    [
+        (lambda cluster: cluster.expand(), 1),
+        (pass_a_day, 1),
+        (lambda cluster: cluster.pillar["nodes"]["w-1"].update(labels={"a": "b"}), 1),
+        (lambda cluster: cluster.expand("w-3", redeploy=True), 0),
+    ],
+    ids=["covered", "a day later", "declared differently", "unrelated request"],
+)
+def test_redeployed_node_is_skipped_only_while_its_record_holds(cluster, meanwhile, deployments):
+    cluster.add("w-2", "w-3")
+    command = "expand w-1,w-2 redeploy=True max_parallel=1"
+    interrupt(cluster, command, "job ended", "w-2", "stop")
+    meanwhile(cluster)
+    before = len(cluster.deployments_of("w-1"))
+    assert cluster.run(command)["retcode"] == 0
+    assert len(cluster.deployments_of("w-1")) - before == deployments
+
+
+@pytest.mark.parametrize("how", ["kill", "stop"])
+def test_unverified_redeployment_is_repeated_after_an_uncordon_by_hand(cluster, how):
+    command = interrupt(cluster, "expand w-1 redeploy=True", "job ended", "w-1", how)
+    cluster.uncordon("w-1")
+    assert cluster.run(command)["retcode"] == 0
+    assert len(cluster.deployments_of("w-1")) == 2

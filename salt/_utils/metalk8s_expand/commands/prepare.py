@@ -65,7 +65,10 @@ class Prepare(Expand):
             snapshot = read_snapshot(cluster)
             errors = [check_cluster(cluster, snapshot, settings, [])]
             plan = planner.compute_plan(cluster, snapshot, settings, request, ctx.clock)
-            errors += [approvals.find_change(ctx.opts, plan, options.plan), plan.rejection]
+            errors += [
+                approvals.find_change(ctx.opts, settings, plan, options.plan),
+                plan.rejection,
+            ]
             data = serialize_preview(plan, settings, request, plan.warnings)
             approvals.save(ctx.opts, plan.kind, data)
             if options.dry_run:

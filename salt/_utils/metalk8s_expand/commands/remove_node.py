@@ -66,7 +66,9 @@ class RemoveNode:
     def preview(self, ctx: CommandContext, settings: Settings) -> Preview:
         plan = workflow.preview_removal(ctx.cluster, settings, self.request, ctx.clock)
         if not plan.blockers:
-            change = approvals.find_change(ctx.opts, plan, self.options.plan, self.request.single)
+            change = approvals.find_change(
+                ctx.opts, settings, plan, self.options.plan, self.request.single
+            )
             raise_if_error(change)
         data = plan.as_dict()
         approvals.save(ctx.opts, plan.kind, data)

@@ -1,8 +1,9 @@
 """Hold a command with ``plan=DIGEST`` to the plan that the operator has approved.
 
-A run changes what is left to do, and with it the digest. So it first stores a copy of its plan as
-*begun*, which is deleted when the command succeeds. While that copy exists, the digest also stands
-for any remainder of the plan.
+A run changes what is left to do, and with it the digest. So just before its first change, it stores
+a copy of its plan as *begun*. The digest then also stands for any remainder of the plan, as long as
+the nodes' declarations and the options stay the same. The copy is deleted when the command
+succeeds, or when another request covers one of its nodes.
 """
 
 from __future__ import annotations
@@ -11,11 +12,13 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
-from metalk8s_expand.platform.errors import ConflictError, raise_if_error
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.platform.errors import ConflictError
 from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.salt import cache
-from metalk8s_expand.runs.plans import AnyPlan
+from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.plans import AnyPlan, hash_request
 
 log = logging.getLogger(__name__)
 
@@ -40,7 +43,7 @@ def load(opts: Opts, kind: str, digest: str | None) -> Mapping[str, Any] | None:
 
 
 def find_change(
-    opts: Opts, plan: AnyPlan, digest: str | None, node: str | None = None
+    opts: Opts, settings: Settings, plan: AnyPlan, digest: str | None, node: str | None = None
 ) -> ConflictError | None:
     """Return an error if ``digest`` is given, and does not approve the plan.
 
@@ -48,9 +51,9 @@ def find_change(
     """
     if digest is None or plan.digest.startswith(digest):
         return None
-    begun = cache.load_plan(opts, digest, BEGUN + plan.kind)
-    if approved := begun or cache.load_plan(opts, digest, plan.kind):
-        changes = plan.differences(approved, has_begun=bool(begun))
+    if approved := load(opts, plan.kind, digest):
+        request = hash_request(settings, plan.names, plan.terms)
+        changes = plan.differences(approved, has_begun=approved.get("request") == request)
     else:
         changes = [to_problem("no plan with that digest is stored, so the differences are unknown")]
     if not changes:
@@ -67,26 +70,37 @@ def find_change(
 
 
 def begin(
-    opts: Opts,
+    run: RunContext,
+    settings: Settings,
     plan: AnyPlan,
     digest: str | None,
-    node: str | None = None,
     arguments: Mapping[str, Any] = {},
+    redeployments: Mapping[str, str] = {},
 ) -> None:
-    """Raise the error of ``find_change``, or else record that the approved plan has begun.
+    """Record that a checked plan is about to run, and end what other requests began on its nodes.
 
-    ``arguments`` are what a preview stores together with the plan.
+    ``arguments`` are stored together with the plan. For ``redeployments``, see ``Plan``.
     """
-    raise_if_error(find_change(opts, plan, digest, node))
-    if digest:
-        save(
-            opts,
-            BEGUN + plan.kind,
-            load(opts, plan.kind, digest) or {**plan.as_dict(), **arguments},
-        )
+    opts = run.cluster.opts
+    names = set(plan.names)
+    approved = load(opts, plan.kind, digest) or {}
+    request = hash_request(settings, names, plan.terms)
+    is_resumed = approved.get("request") == request
+    cache.delete_plans(
+        opts,
+        BEGUN,
+        lambda other: (
+            not names.isdisjoint(other.get("names", ())) and not (is_resumed and other == approved)
+        ),
+    )
+    run.journal.cover_nodes(names, redeployments)
+    if digest and not is_resumed:
+        # Another release may have computed the digest that the operator passes.
+        begun = {**plan.as_dict(), **arguments, "digest": approved.get("digest", plan.digest)}
+        save(opts, BEGUN + plan.kind, {**begun, "names": sorted(names), "request": request})
 
 
 def finish(opts: Opts, digest: str | None) -> None:
     """Record that nothing remains of the approved plan."""
     if digest:
-        cache.delete_plans(opts, digest, BEGUN + "*")
+        cache.delete_plans(opts, BEGUN, lambda plan: plan.get("digest", "").startswith(digest))

@@ -9,9 +9,12 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import asdict, fields
 from typing import Any, ClassVar, Protocol
 
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.hints import Hint, Text
 from metalk8s_expand.platform.problems import Problem
@@ -34,6 +37,14 @@ class AnyPlan(Protocol):
         """A hash of the plan's content, with which an operator can approve exactly this plan."""
 
     @property
+    def names(self) -> Collection[str]:
+        """The nodes that the request covers, whether or not the plan changes them."""
+
+    @property
+    def terms(self) -> object:
+        """The options that decide how disruptive the plan is, in a form that JSON can hold."""
+
+    @property
     def preview_command(self) -> Text:
         """The command that prints the plan."""
 
@@ -50,6 +61,16 @@ def compute_digest(content: Mapping[str, Any]) -> str:
     """Return the SHA-256 of a plan's content, independent of the order of its keys."""
     canonical_json = json.dumps(content, sort_keys=True, separators=(",", ":"))
     return hashlib.sha256(canonical_json.encode()).hexdigest()
+
+
+def hash_request(settings: Settings, names: Collection[str], terms: object) -> str:
+    """Return a hash of ``terms``, and of all that is declared about these nodes."""
+    keys = [each.name for each in fields(NodeSpec) if each.compare]
+    declarations: dict[str, object] = dict.fromkeys(names)
+    for name in settings.nodes.keys() & names:
+        node = asdict(settings.nodes[name])
+        declarations[name] = [*map(node.get, keys), sorted(settings.get_skipped_checks(name))]
+    return compute_digest({"nodes": declarations, "terms": terms})[:SHORT_DIGEST_LENGTH]
 
 
 def build_rejection(

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from metalk8s_expand.cluster.config.settings import Settings
@@ -95,7 +95,7 @@ def plan_expansion(
             preview.check_cluster(run.cluster, snapshot, settings, request, run.earlier_jobs)
         )
         plan = preview.plan_request(run.cluster, snapshot, settings, request, run.base_clock)
-        approvals.begin(run.cluster.opts, plan, options.plan, arguments=request.to_saved(settings))
+        raise_if_error(approvals.find_change(run.cluster.opts, settings, plan, options.plan))
         if select_plan:
             plan = select_plan(plan)
         raise_if_error(preview.check_plan(run.cluster, snapshot, settings, plan.without(run.busy)))
@@ -109,8 +109,9 @@ def plan_expansion(
             job_cache.ensure_space(run.cluster.opts)
     # Any minion can send a request to the queue, so one never overrules an operator.
     run.journal.record_request(plan.removals, staying=() if select_plan else usable.kept)
-    if request.options.redeploy and run.journal.record.redeploying.keys() != set(names or ()):
-        run.journal.record_redeploying(dict.fromkeys(names or (), False))
+    covered = replace(usable, unchanged=()) if select_plan else plan
+    arguments = {**request.to_saved(settings), "redeployed": plan.requested_redeploys}
+    approvals.begin(run, settings, covered, options.plan, arguments, plan.redeployments)
     return PlannedExpansion(expansion, plan, usable, names, cluster_before)
 
 
@@ -124,8 +125,7 @@ def adopt_preview(
     for node in plan.hosts_to_check:
         run.progress.step(node.name, StepName.CHECK_SSH, StepState.STARTED)
     expansion.record_host_checks(plan, approved.hosts)
-    names = (*(node_plan.name for node_plan in plan.nodes), *plan.unchanged)
-    return PlannedExpansion(expansion, plan, plan, names, cluster_before=None)
+    return PlannedExpansion(expansion, plan, plan, plan.names, cluster_before=None)
 
 
 def execute_expansion(planned: PlannedExpansion) -> OperationResult:
@@ -170,16 +170,8 @@ def execute_expansion(planned: PlannedExpansion) -> OperationResult:
     result = _build_result(planned)
     if result.report.ok:
         forget_verified(run, plan)
-        _close_redeployment(run, plan)
+        run.journal.cover_nodes(plan.redeployments)
     return result
-
-
-def _close_redeployment(run: RunContext, plan: Plan) -> None:
-    """Forget the open request with ``redeploy=True`` if this successful run has completed it."""
-    requested = run.journal.record.redeploying
-    is_related = plan.only(requested).nodes or not requested.keys().isdisjoint(plan.unchanged)
-    if is_related and all(requested.values()):
-        run.journal.record_redeploying({})
 
 
 def _build_result(planned: PlannedExpansion) -> OperationResult:

@@ -43,7 +43,7 @@ def prepare_hosts(
         # No node joins, so etcd need not be able to take another member.
         raise_if_error(check_cluster(cluster, snapshot, settings, [], run.earlier_jobs))
         plan = planner.compute_plan(cluster, snapshot, settings, request, run.base_clock)
-        approvals.begin(cluster.opts, plan, options.plan, arguments=request.to_saved(settings))
+        raise_if_error(approvals.find_change(cluster.opts, settings, plan, options.plan))
         raise_if_error(plan.rejection)
         cluster_before = read_cluster_state(cluster)
         expansion = Expansion.create(run, settings, options)
@@ -53,6 +53,7 @@ def prepare_hosts(
     usable = planner.reject_former_nodes(usable, expansion.former_nodes)
     changing = workflow.select_nodes_to_change(expansion, usable)
     if changing.nodes:
+        approvals.begin(run, settings, plan, options.plan, request.to_saved(settings))
         _prepare_all(expansion, changing)
         with expansion.require("the final check of the hosts", is_check=True):
             _fail_lost_hosts(expansion, sorted(expansion.prepared.union(plan.prepared)))

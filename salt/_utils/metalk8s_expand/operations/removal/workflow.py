@@ -70,6 +70,7 @@ def plan_removal(run: RunContext, settings: Settings, request: RemovalRequest) -
     with run.keep_alive(interruptible=True):
         cluster_before = read_cluster_state(run.cluster)
     plan = _plan_and_check(run, settings, request)
+    approvals.begin(run, settings, plan, request.options.plan)
     busy = [name for name in request.names if name in run.busy]
     notes = [orphaned_jobs.kill_jobs(run, name) for name in busy]
     if busy:
@@ -150,7 +151,8 @@ def _plan_and_check(run: RunContext, settings: Settings, request: RemovalRequest
         plan = cleanup.add_pending_work(run.cluster, settings, plan)
         _ensure_no_membership_conflict(run, plan)
     raise_if_error(plan.rejection)
-    approvals.begin(run.cluster.opts, plan, request.options.plan, request.single)
+    digest = request.options.plan
+    raise_if_error(approvals.find_change(run.cluster.opts, settings, plan, digest, request.single))
     return plan
 
 

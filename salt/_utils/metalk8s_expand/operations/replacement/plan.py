@@ -159,6 +159,14 @@ class ReplacementPlan:
         return self.losses.describe(self.request.new)
 
     @property
+    def names(self) -> set[str]:
+        return {self.request.old, self.request.new}
+
+    @property
+    def terms(self) -> object:
+        return self.removal.terms
+
+    @property
     def digest(self) -> str:
         halves = {"removal": self.removal.digest, "expansion": self.expansion["digest"]}
         return compute_digest({**self._list_decisions(), **halves})

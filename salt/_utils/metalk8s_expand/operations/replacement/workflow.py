@@ -69,12 +69,14 @@ def plan_replacement(
             run.cluster, settings, request, run.clock, run.progress, run
         ).compute_plan()
     raise_if_error(plan.rejection)
-    approvals.begin(run.cluster.opts, plan, request.options.plan, request.old)
+    digest = request.options.plan
+    raise_if_error(approvals.find_change(run.cluster.opts, settings, plan, digest, request.old))
     if plan.addition.plan.deploying:
         job_cache.ensure_space(run.cluster.opts)
     if (plan.addition.plan.deploying and plan.observed.new.is_etcd) or plan.observed.member:
         raise_if_error(orphaned_jobs.find_membership_conflict(run, request.old))
     if request.old in run.busy and plan.order is not Order.ADD_ONLY:
+        approvals.begin(run, settings, plan, digest)
         # The jobs keep changing the old node until they are killed.
         note = orphaned_jobs.kill_jobs(run, request.old)
         plan = plan_replacement(run, settings, request)
@@ -130,6 +132,7 @@ def execute_replacement(
     with run.keep_alive(interruptible=True):
         cluster_before = read_cluster_state(run.cluster)
 
+    approvals.begin(run, settings, plan, plan.request.options.plan)
     removal_workflow.record_intents(run, settings, plan.removal, staying=[plan.request.new])
     removes_first = plan.order is Order.REMOVE_FIRST
     first = _remove(run, settings, plan) if removes_first else _add(run, settings, plan)

@@ -10,7 +10,7 @@ import gzip
 import json
 import logging
 import zlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -141,11 +141,14 @@ def save_plan(opts: Mapping[str, Any], plan: Mapping[str, Any], kind: str = "pla
     return path
 
 
-def delete_plans(opts: Mapping[str, Any], digest: str, kinds: str) -> None:
-    """Delete the plans with this digest whose kind matches the glob ``kinds``, if possible."""
-    for path in locate_directory(opts).glob(f"{kinds}-{digest}*.json"):
-        with suppress(OSError):
-            path.unlink()
+def delete_plans(
+    opts: Mapping[str, Any], prefix: str, is_selected: Callable[[Mapping[str, Any]], bool]
+) -> None:
+    """Delete the selected plans among those whose kind starts with ``prefix``, if possible."""
+    for path in locate_directory(opts).glob(f"{prefix}*.json"):
+        if is_selected(load_report(path) or {}):
+            with suppress(OSError):
+                path.unlink()
 
 
 def load_plan(opts: Mapping[str, Any], digest: str, kind: str = "plan") -> dict[str, Any] | None:

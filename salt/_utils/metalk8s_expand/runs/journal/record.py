@@ -75,6 +75,21 @@ class RoleAddition:
 
 
 @dataclass(frozen=True)
+class Redeployment:
+    """A deployment of a node by a request with ``redeploy=True`` that has not succeeded yet."""
+
+    # Identifies the request and the node's declaration.
+    request: str
+    # When the deployment started, in seconds since the epoch.
+    since: float
+    is_verified: bool = False
+
+    def belongs_to(self, request: str | None, now: float) -> bool:
+        """Return whether a request continues this one. After a day, the same one counts as new."""
+        return request == self.request and abs(now - self.since) < 24 * 3600
+
+
+@dataclass(frozen=True)
 class RemovalIntent:
     """What an operator has asked a removal or a replacement to do with one node."""
 
@@ -148,9 +163,8 @@ class JournalRecord:
     # The removals that no run has finished or undone. The cluster does not show these, because a
     # half-removed node looks like a half-added one.
     removals: Mapping[str, RemovalIntent] = field(default_factory=dict)
-    # The nodes of a request with ``redeploy=True`` that has not succeeded yet, and whether their
-    # deployment has started. A redeployed node looks as it did before.
-    redeploying: Mapping[str, bool] = field(default_factory=dict)
+    # By node. The cluster does not show these, because a redeployed node looks as it did before.
+    redeploying: Mapping[str, Redeployment] = field(default_factory=dict)
 
     @property
     def jobs(self) -> set[str]:
@@ -259,7 +273,7 @@ def _dump_json(record: JournalRecord) -> str:
         "pending_checks": record.pending_checks,
         "role_additions": {name: asdict(entry) for name, entry in record.role_additions.items()},
         "joining": record.joining,
-        "redeploying": dict(record.redeploying),
+        "redeploying": {name: asdict(entry) for name, entry in record.redeploying.items()},
         "removals": {name: asdict(entry) for name, entry in record.removals.items()},
     }
     return json.dumps(fields, separators=(",", ":"), sort_keys=True)
@@ -333,7 +347,10 @@ def _parse_fields(fields: Mapping[str, Any]) -> JournalRecord:
         },
         joining=tuple(map(str, fields.get("joining", ()))),
         redeploying={
-            str(name): started is True for name, started in fields.get("redeploying", {}).items()
+            str(name): Redeployment(
+                str(entry["request"]), parse_timestamp(entry["since"]), entry["is_verified"] is True
+            )
+            for name, entry in fields.get("redeploying", {}).items()
         },
         removals={
             str(name): _parse_intent(entry) for name, entry in fields.get("removals", {}).items()

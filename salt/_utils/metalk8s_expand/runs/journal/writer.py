@@ -32,6 +32,7 @@ from metalk8s_expand.runs.journal.record import (
     NAME,
     NAMESPACE,
     JournalRecord,
+    Redeployment,
     RemovalIntent,
     RoleAddition,
 )
@@ -70,6 +71,7 @@ class JournalWriter:
         self._flush_failed_at = -math.inf
         self._is_batching = False
         self._has_pending_changes = False
+        self._redeployments: Mapping[str, str] = {}
         self._config_map = self._retry(lambda: kube.config_map(NAMESPACE, NAME))
         previous = record.parse_config_map(self._config_map)
         if previous is not None:
@@ -145,7 +147,8 @@ class JournalWriter:
         self._set_step(node, replace(step, job=job))
         if step.step == StepName.DEPLOY:
             self._set_unfinished(node, job)
-            self.mark_redeployed(node, True)
+            if request := self._redeployments.get(node):
+                self._set_redeployment(node, Redeployment(request, self._clock.now()))
         self.save()
 
     def node_created(self, node: str) -> None:
@@ -180,14 +183,27 @@ class JournalWriter:
         role_additions = _put(self.record.role_additions, node, None)
         self.record = replace(self.record, role_additions=role_additions)
 
-    def record_redeploying(self, has_started: Mapping[str, bool]) -> None:
-        """Record the nodes of the open request with ``redeploy=True``, or none once it is done."""
-        self.record = replace(self.record, redeploying=has_started)
+    def cover_nodes(self, names: Container[str], redeployments: Mapping[str, str] = {}) -> None:
+        """Forget the redeployments of these nodes, except those that this run continues.
 
-    def mark_redeployed(self, node: str, is_redeployed: bool) -> None:
-        """Record whether that request may skip a node once the node's deployment has succeeded."""
-        if node in self.record.redeploying:
-            self.record_redeploying({**self.record.redeploying, node: is_redeployed})
+        ``redeployments`` has the ``Redeployment.request`` of each node that it may deploy again.
+        """
+        self._redeployments = redeployments
+        now = self._clock.now()
+        kept = {
+            name: entry
+            for name, entry in self.record.redeploying.items()
+            if entry.belongs_to(redeployments.get(name) if name in names else entry.request, now)
+        }
+        if kept != self.record.redeploying:
+            self.record = replace(self.record, redeploying=kept)
+            self.try_save()
+
+    def redeployment_checked(self, node: str, has_passed: bool) -> None:
+        """Record that the request need not deploy a node once more, or else that it has to."""
+        if entry := self.record.redeploying.get(node):
+            self._set_redeployment(node, replace(entry, is_verified=True) if has_passed else None)
+            self.try_save()
 
     def record_joining(self, node: str) -> None:
         """Record that the deployment that is about to start adds the node to the cluster."""
@@ -310,6 +326,9 @@ class JournalWriter:
 
     def _set_step(self, node: str, step: record.StepInProgress | None) -> None:
         self.record = replace(self.record, nodes=_put(self.record.nodes, node, step))
+
+    def _set_redeployment(self, node: str, entry: Redeployment | None) -> None:
+        self.record = replace(self.record, redeploying=_put(self.record.redeploying, node, entry))
 
     def _set_unfinished(self, node: str, job: str | None) -> None:
         self.record = replace(self.record, unfinished=_put(self.record.unfinished, node, job))

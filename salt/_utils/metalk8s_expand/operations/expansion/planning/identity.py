@@ -32,8 +32,6 @@ from metalk8s_expand.runs.steps import StepName
 
 # The keys of ``NodePlanData`` that hold messages.
 MESSAGE_KEYS = ("problems", "remedy", "refused", "commands")
-# The keys that come from the declaration.
-DECLARED_KEYS = ("address", "profile", "roles", "version", "ssh", "skip")
 NEW_NODE_MESSAGE = "was not in the plan, and now needs steps"
 SSH_ANNOTATION_PATH_PREFIX = "metadata.annotations[metalk8s.scality.com/ssh-"
 
@@ -102,8 +100,8 @@ def describe_additions(begun: PlanContent, current: PlanContent) -> list[Problem
     for name, node in _index_changed_nodes(current).items():
         if name not in approved:
             problems.append(_describe_node(name, NEW_NODE_MESSAGE))
-        elif keys := _list_added_keys(approved[name], node):
-            problems.append(_describe_node(name, f"{', '.join(keys)} changed"))
+        elif not _is_remainder(approved[name], node):
+            problems.append(_describe_node(name, "steps changed"))
     # The approved steps leave work behind, and make proxies outdated. Only a restart is disruptive.
     work = {
         kind: names if kind == RESTART_PROXIES else sorted(set(names) - approved.keys())
@@ -118,26 +116,12 @@ def _index_changed_nodes(plan: PlanContent) -> dict[str, NodePlanData]:
     return {node["node"]: node for node in nodes if not node["refused"]}
 
 
-def _list_added_keys(old: NodePlanData, new: NodePlanData) -> list[str]:
-    """Return the keys in which a node's plan is more than a remainder of its begun one."""
-    old_steps, new_steps = ({step["name"] for step in each["steps"]} for each in (old, new))
-    is_deployment = StepName.DEPLOY in old_steps
-    wanted = [(change["path"], change["wanted"]) for change in old["changes"]]
-    is_added = {
-        # The other steps only finish what an interrupted one has left.
-        "steps": bool((new_steps - old_steps) & {StepName.DEPLOY, StepName.REVERT_ROLES}),
-        "changes": any(
-            (change["path"], change["wanted"]) not in wanted
-            for change in new["changes"]
-            # A deployment may leave fields on the Node that have to go.
-            if change["wanted"] is not None or not is_deployment
-            if not change["path"].startswith(SSH_ANNOTATION_PATH_PREFIX)
-        ),
-        "adjustments": new["adjustments"]["etcd_join"]
-        not in (None, old["adjustments"]["etcd_join"]),
-    }
-    changed = [key for key in DECLARED_KEYS if not _is_equal_where_both_present(old, new, key)]
-    return changed + [key for key in is_added if is_added[key]]
+def _is_remainder(old: NodePlanData, new: NodePlanData) -> bool:
+    """Return whether a node's plan is only the rest of its begun one, for the same declaration."""
+    added = {step["name"] for step in new["steps"]} - {step["name"] for step in old["steps"]}
+    joins_alike = new["adjustments"]["etcd_join"] in (None, old["adjustments"]["etcd_join"])
+    # The other steps only finish what an interrupted one has left.
+    return joins_alike and added.isdisjoint({StepName.DEPLOY, StepName.REVERT_ROLES})
 
 
 def _describe_new_work(

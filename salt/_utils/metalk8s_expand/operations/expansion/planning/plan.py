@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from typing import ClassVar, cast
+from typing import Any, ClassVar, cast
 
 from metalk8s_expand.cluster.nodes.manifest import Change
 from metalk8s_expand.cluster.nodes.roles import MASTER, format_label_key
@@ -41,6 +41,7 @@ from metalk8s_expand.operations.expansion.planning.schema import (
 from metalk8s_expand.operations.expansion.step_reasons import RoleChange
 from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.operations.registration.blockers import REDEPLOY_REQUIRED_CODE
+from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, SettingsError
 from metalk8s_expand.platform.hints import Command, Hint, Text, build_command, serialize_commands
 from metalk8s_expand.platform.problems import Problem, serialize_texts, to_problem
@@ -233,11 +234,25 @@ class Plan:
     pending_checks: tuple[str, ...] = ()
     # The unfinished removals of all nodes, whether or not they are selected.
     removals: Removals = field(default_factory=dict)
+    # With ``redeploy=True``, the ``Redeployment.request`` of each selected node.
+    redeployments: Mapping[str, str] = field(default_factory=dict)
     # Risks that the run cannot avoid. They are also printed when it starts.
     warnings: tuple[Problem, ...] = ()
     # The command that prints this plan.
     preview_command: Command = field(default=build_command("plan"), compare=False)
     kind: ClassVar[str] = "plan"
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return (*(plan.name for plan in self.nodes), *self.unchanged)
+
+    @property
+    def terms(self) -> int:
+        return self.requested_parallel or self.max_parallel
+
+    @property
+    def requested_redeploys(self) -> list[str]:
+        return [plan.name for plan in self.nodes if plan.is_requested_redeploy]
 
     @property
     def control_plane(self) -> tuple[NodePlan, ...]:
@@ -400,14 +415,11 @@ class Plan:
     def build_preview_command(self, name: str) -> Command:
         return build_command("plan", name)
 
-    def differences(self, before: Mapping[str, object], has_begun: bool = False) -> list[Problem]:
+    def differences(self, before: Mapping[str, Any], has_begun: bool = False) -> list[Problem]:
         """Describe how this plan differs from a saved one, which ``as_dict`` returned earlier."""
-        if (
-            has_begun
-            and not before.get("redeploy")
-            and any(each.is_requested_redeploy for each in self.nodes)
-        ):
-            return [to_problem("redeploy=True was not part of it")]
+        # A node that was to be added, or to get roles, has the same steps once it is in service.
+        if has_begun and (names := {*self.requested_redeploys} - {*before.get("redeployed", ())}):
+            return [to_problem(f"{format_first_names(sorted(names))} would be deployed again")]
         describe = describe_additions if has_begun else describe_differences
         return describe(cast(PlanContent, before), self._serialize_content())
 

@@ -10,6 +10,7 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import duplicates
 from metalk8s_expand.cluster.nodes import health, termination
+from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_us
 from metalk8s_expand.cluster.nodes.manifest import list_kept_annotations
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot
@@ -46,7 +47,8 @@ from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.runs.journal.reader import read_journal
-from metalk8s_expand.runs.journal.record import JournalRecord
+from metalk8s_expand.runs.journal.record import JournalRecord, Redeployment
+from metalk8s_expand.runs.plans import compute_digest, hash_request
 from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)
@@ -103,8 +105,17 @@ def compute_plan(
     for node in deployed:
         conditions[node.name] = role_planner.add_role_change(node, conditions[node.name])
     redeployed = []
+    redeployments = {}
     if redeploy:
-        redeployed = _list_redeployed(journal, selected, conditions, last_deployments)
+        request = compute_digest({"nodes": sorted(node.name for node in selected)})
+        redeployments = {n.name: hash_request(settings, [n.name], request) for n in selected}
+        redeployed = [
+            name
+            for name, entry in (journal.redeploying if journal else {}).items()
+            if name in conditions and entry.belongs_to(redeployments[name], clock.now())
+            if _is_redeployed(entry, snapshot.nodes[name], conditions[name])
+            if name not in last_deployments or last_deployments[name].succeeded
+        ]
         for name in conditions.keys() - redeployed:
             conditions[name] = replace(conditions[name], redeploy=True)
 
@@ -146,6 +157,7 @@ def compute_plan(
         verified_roles={name: roles for name, roles in verified.items() if roles},
         pod_network=pod_network.observe(cluster_nodes, has_dead_peers=bool(dead_names)),
         allows_canary=settings.canary,
+        redeployments=redeployments,
     )
 
     # These depend on the plan as a whole.
@@ -192,21 +204,10 @@ def _find_blockers(
     return blockers
 
 
-def _list_redeployed(
-    journal: JournalRecord | None,
-    selected: Iterable[NodeSpec],
-    conditions: Mapping[str, NodeDiagnosis],
-    last_deployments: Mapping[str, LastDeployment],
-) -> list[str]:
-    """Return the nodes that an unfinished run of the same request has deployed successfully."""
-    if journal is None or journal.redeploying.keys() != {node.name for node in selected}:
-        return []
-    return [
-        name
-        for name, condition in conditions.items()
-        if journal.redeploying[name] and not condition.problems and not condition.role_change.added
-        if name not in last_deployments or last_deployments[name].succeeded
-    ]
+def _is_redeployed(entry: Redeployment, node_obj: NodeObject, condition: NodeDiagnosis) -> bool:
+    """Return whether a successful deployment is verified, or still held for this run to verify."""
+    is_intact = not condition.problems and not condition.role_change.added
+    return is_intact and (entry.is_verified or is_cordoned_by_us(node_obj))
 
 
 def _describe_redeployed(names: Sequence[str]) -> list[Problem]:

@@ -62,7 +62,7 @@ def preview_expansion(
         snapshot = snapshot or read_snapshot(cluster)
         errors = [check_cluster(cluster, snapshot, settings, request, earlier_jobs)]
         plan = plan_request(cluster, snapshot, settings, request, clock)
-        errors.append(approvals.find_change(cluster.opts, plan, options.plan))
+        errors.append(approvals.find_change(cluster.opts, settings, plan, options.plan))
         errors.append(check_plan(cluster, snapshot, settings, plan))
         warnings = list_warnings(cluster, snapshot, settings, plan)
         if save:

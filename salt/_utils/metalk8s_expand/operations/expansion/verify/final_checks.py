@@ -53,9 +53,8 @@ def run_final_checks(
 def fail_lost_nodes(expansion: Expansion, plan: Plan) -> None:
     """Record an error for each selected node that has died or was deleted since it was verified."""
     run = expansion.run
-    names = [*(node_plan.name for node_plan in plan.nodes), *plan.unchanged]
     nodes = [
-        expansion.settings.nodes[name] for name in names if not expansion.is_unsuccessful(name)
+        expansion.settings.nodes[name] for name in plan.names if not expansion.is_unsuccessful(name)
     ]
     if not plan.nodes or not nodes:
         return

@@ -56,7 +56,7 @@ def verify(expansion: Expansion, node: NodeSpec) -> Task[None]:
     try:
         yield from poll_problems(wait, find_problems, run.clock)
     except DeployError:
-        run.journal.mark_redeployed(node.name, False)
+        run.journal.redeployment_checked(node.name, has_passed=False)
         # Without this mark, which probe=False omits, the kubelet suggests an interrupted upgrade.
         yield from pod_verification.mark_pending(expansion, node.name)
         raise

@@ -105,6 +105,7 @@ def _wait_until_healthy(expansion: Expansion, node: NodeSpec, test: EarlyTest) -
         expansion.notes.append(label_with_node("pod-network-unverified", node.name, message))
     if node_plan.enters_service:
         yield from pod_verification.verify_pods(expansion, node.name, test, notice)
+        run.journal.redeployment_checked(node.name, has_passed=True)
         yield from cordons.end_hold(expansion, node.name)
 
 

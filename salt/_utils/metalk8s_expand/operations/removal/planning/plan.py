@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any, ClassVar
 
 from metalk8s_expand.cluster.etcd import quorum
@@ -147,9 +147,7 @@ class RemovalPlan:
         """Describe how this plan differs from the result of an earlier plan's ``as_dict``."""
         old_nodes = {entry["node"]: entry for entry in before.get("nodes", [before])}
         messages = [
-            f"{name} is no longer in the plan"
-            for name in old_nodes
-            if name not in self.request.names and not has_begun
+            f"{name} is no longer in the plan" for name in old_nodes if name not in self.names
         ]
         changes: list[Problem] = []
         for node in self.nodes:
@@ -174,6 +172,15 @@ class RemovalPlan:
         if added := sorted(set(restarts).difference(approved.get(RESTART_PROXIES, restarts))):
             messages.append(f"{RESTART_PROXIES} is now also needed for {format_names(added)}")
         return [*changes, *map(to_problem, messages)]
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return self.request.names
+
+    @property
+    def terms(self) -> object:
+        options = self.request.options
+        return [options.force, asdict(options.allowed), options.max_parallel]
 
     @property
     def digest(self) -> str:
