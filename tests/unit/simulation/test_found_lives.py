@@ -6,7 +6,7 @@ import pytest
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.platform.errors import ConflictError
 from metalk8s_expand.platform.kubernetes.metadata import get_labels
-from tests.simulation import situations
+from tests.simulation import situations, world
 from tests.simulation.cluster import SPARE_ADDRESS, STANDALONE
 from tests.simulation.machines import MINION, Machine
 
@@ -310,3 +310,15 @@ def test_wrong_kubelet_of_a_cordoned_node_is_not_taken_for_an_upgrade(operator, 
     cluster.repair()
 
     assert operator.run("expand w-1 redeploy=True").exit_code == 0
+
+
+def test_host_returns_just_before_its_last_pod_is_released(operator, cluster):
+    command = situations.remove_dead_worker_whose_pod_cannot_be_deleted(cluster)
+    address = cluster.addresses["w-1"]
+    cluster.when(
+        lambda: cluster.nodes_with("pod evicted"),
+        lambda: world.apply(cluster, world.PORTS_RETURN, address),
+    )
+
+    assert "node-is-alive" in operator.execute(command).codes
+    assert "w-1" in cluster.kube.nodes_by_name

@@ -27,6 +27,7 @@ from metalk8s_expand.operations.removal.drain.steps import (
 from metalk8s_expand.operations.removal.operation import Removal
 from metalk8s_expand.operations.removal.safety_checks import (
     ensure_cluster_works_without_node,
+    ensure_machine_is_down,
     ensure_safe_to_continue,
 )
 from metalk8s_expand.platform.clock import Task, Wait, poll_problems, run_task
@@ -155,6 +156,9 @@ def delete_node(removal: Removal) -> Task[str]:
     yield from release_leftovers(removal)
     ensure_safe_to_continue(removal)
     yield from evict_daemon_set_pods(removal)
+    if removal.plan.has_step(StepName.OUT_OF_SERVICE) and name not in removal.batch.released:
+        # The deletion releases the Pods that have outlasted that step.
+        ensure_machine_is_down(removal)
     ensure_safe_to_continue(removal)
     if (
         removal.plan.host_abandoned

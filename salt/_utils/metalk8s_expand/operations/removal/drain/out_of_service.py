@@ -38,11 +38,8 @@ def mark_out_of_service(removal: Removal, step: StepName = StepName.OUT_OF_SERVI
 
 def release_leftovers(removal: Removal) -> Task[None]:
     """Release what the kubelet of a wiped host has not, before the deletion of its Node."""
-    if removal.plan.has_step(StepName.OUT_OF_SERVICE):
-        # The deletion releases the Pods that have outlasted that step.
-        if removal.name not in removal.batch.released:
-            safety_checks.ensure_machine_is_down(removal)
-    elif removal.inventory.presence.is_deployed and _has_leftovers(removal):
+    is_wiped = not removal.plan.has_step(StepName.OUT_OF_SERVICE)
+    if is_wiped and removal.inventory.presence.is_deployed and _has_leftovers(removal):
         yield from mark_out_of_service(removal, StepName.NODE)
 
 
