@@ -92,6 +92,9 @@ class _Progress(Progress):
     def step(self, node, step, state, *arguments, **keywords):
         if (step, state) == ("verify", StepState.DONE):
             library.current.cluster.workloads.unverified.discard(node)
+        # A step reports its start again with the ID of each job.
+        if state == StepState.STARTED and not arguments:
+            library.current.cluster.judge(f"step {step} started", node)
         super().step(node, step, state, *arguments, **keywords)
 
 
@@ -334,6 +337,7 @@ class Cluster:
         self.called_at = self.clock.time
         self.settle()
         process = self.process = process or Process(self, is_traced=False)
+        process.function = function
         runner = _load_runner()
         runner.__opts__ = self.opts
         try:

@@ -81,6 +81,8 @@ class Process:
         # The moments of the writes to the journal in the blind spot.
         self._records = []
         self._pauses = 0
+        self._requests = set()
+        self.function = self.last_request = ""
         # The content of the master's cache at the moment of a kill.
         self.last_files = None
         # The locks that a thread would be renewing.
@@ -89,6 +91,9 @@ class Process:
     @property
     def met_fault(self):
         return self._fault if self.hit else None
+
+    def has_sent(self, *requests):
+        return not self._requests.isdisjoint(requests)
 
     def pause(self):
         self.ensure_alive()
@@ -120,6 +125,8 @@ class Process:
         if self._is_traced and not self.hit and self._reaches_fault(request, is_change, is_remote):
             self.hit = request
             self._inject(request, serve)
+        self._requests.add(request)
+        self.last_request = request
         if not self.fault_moment or self.blind_spot_end:
             return serve()
         # The deletion of a minion key and the wipe of its host are one action.

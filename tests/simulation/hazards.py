@@ -8,10 +8,12 @@ from __future__ import annotations
 
 from tests.simulation import world
 from tests.simulation.events import DESTRUCTIVE
+from tests.simulation.faults import STOP
 from tests.simulation.storage import is_out_of_service
 
 DURING_UPGRADE = "during an upgrade"
 WITHOUT_LOCK = "without the lock"
+AFTER_STOP = "after a request to stop"
 NEEDED = "although the control plane needs it"
 TOO_FEW_VOTERS = "although too few voters are up"
 STILL_LEADS = "although it leads etcd"
@@ -26,6 +28,19 @@ LOCKED = (
     *("preparation started", "learner promoted", "learner removed", "leadership moved"),
     "pod evicted",
 )
+DISRUPTIVE_STEPS = [
+    f"step {step} started"
+    for step in (
+        "deploy",
+        "drain",
+        "out_of_service",
+        "api_server",
+        "member",
+        "retire",
+        "key",
+        "node",
+    )
+]
 
 
 def find_hazards(cluster, action, name):
@@ -36,6 +51,8 @@ def find_hazards(cluster, action, name):
         action = "pods released"
     if action in DISRUPTIVE and world.UPGRADE in cluster.master.other_runners:
         yield DURING_UPGRADE
+    if action in DISRUPTIVE_STEPS and fault and fault.kind == STOP:
+        yield AFTER_STOP
     if action in LOCKED and fault and fault.kind == world.LOCK_LOST:
         yield WITHOUT_LOCK
     if action in (*DESTRUCTIVE, "pods released") and fault and fault.kind in world.RETURNS:

@@ -68,6 +68,16 @@ def stops_without_its_lock(cluster, outcome):
     yield from _list_incidents(outcome, hazards.WITHOUT_LOCK)
 
 
+def stops_on_request(cluster, outcome):
+    yield from _list_incidents(outcome, hazards.AFTER_STOP)
+
+
+def saves_a_snapshot_first(cluster, outcome):
+    kinds = [event.kind for event in outcome.own_events]
+    unsaved = kinds[: kinds.index("snapshot")] if "snapshot" in kinds else kinds
+    yield from {"learner added", "voter removed"}.intersection(unsaved)
+
+
 def stops_forcing_when_the_kubelet_returns(cluster, outcome):
     if outcome.keywords.get("force"):
         yield from _list_incidents(outcome, hazards.KUBELET_IS_BACK)
@@ -207,7 +217,10 @@ def keeps_working_masters_in_the_proxies(cluster, outcome):
     if not outcome.is_run or outcome.function != "remove_node":
         return
     # A run that cannot clean up may leave out the one master that it was about to stop.
-    tolerated = int(outcome.result is None or _has_fault(outcome, HOST_DIES, world.LOCK_LOST))
+    tolerated = int(
+        outcome.result is None
+        or _has_fault(outcome, HOST_DIES, world.API_SERVER_STOPS, world.LOCK_LOST)
+    )
     masters = goals.list_deployed_masters(cluster)
     serving = {
         cluster.addresses.get(name) for name in outcome.names if name in masters
@@ -270,6 +283,8 @@ AFTER_EVERY_COMMAND = (
     keeps_protected_pods,
     yields_to_an_upgrade,
     stops_without_its_lock,
+    stops_on_request,
+    saves_a_snapshot_first,
     stops_forcing_when_the_kubelet_returns,
     begins_no_removal_that_cannot_end,
     drains_only_cordoned_nodes,

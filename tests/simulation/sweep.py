@@ -118,7 +118,7 @@ class Sweep:
         if outcomes[-1].exit_code or (outcome.exit_code == 0 and "plan" not in outcome.keywords):
             outcomes += operator.reach(self._command)
         operator.check_cluster()
-        has_returned = fault.kind in (*world.RETURNS, world.MEMBER_RETURNS)
+        has_returned = fault.kind in (*world.RETURNS, world.MEMBER_RETURNS, world.KEY_RETURNS)
         if not has_returned and all(each.command == self._command for each in outcomes):
             self._check_total_damage(operator, outcomes)
 

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable
 from typing import NamedTuple
 
+from metalk8s_expand.cluster.hosts.minion_key import PENDING
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned
 from metalk8s_expand.platform.salt.running_jobs import RunnerProcess
 from metalk8s_expand.runs.locking.rules import LEASE_NAME
@@ -25,6 +26,7 @@ UNCORDON = "uncordon"
 POD_ARRIVES = "protected Pod arrives"
 NODE_RECREATED = "Node is created again"
 MEMBER_RETURNS = "member is added again"
+KEY_RETURNS = "minion presents its key again"
 LEADER_CHANGES = "member becomes the leader"
 UPGRADE_STARTS = "upgrade starts"
 LOCK_LOST = "lock is lost"
@@ -49,7 +51,9 @@ def list_possible(cluster):
     """Return the kind and the target of each change that can happen now."""
     machines = [each for each in cluster.machines.values() if each.name != "boot"]
     possible = [(UPGRADE_STARTS, "")]
-    if cluster.kube.objects[LEASES].get(LEASE_NAME, {}).get("spec", {}).get("holderIdentity"):
+    holder = cluster.kube.objects[LEASES].get(LEASE_NAME, {}).get("spec", {}).get("holderIdentity")
+    # Until the run has written the Lease, it may be that of a killed one.
+    if holder and cluster.process.has_sent(f"PUT {LEASES}/{LEASE_NAME}", f"POST {LEASES}"):
         possible.append((LOCK_LOST, ""))
     for kind, change in CHANGES.items():
         possible += [(kind, each.address) for each in machines if change.is_possible(cluster, each)]
@@ -142,6 +146,19 @@ def _has_lost_member(cluster, machine):
     return is_unlisted and machine.runs(ETCD) and cluster.etcd.has_quorum
 
 
+def _has_just_left(cluster, machine):
+    process = cluster.process
+    if process.function != "remove_node" or not process.last_request.startswith(
+        "DELETE /api/v1/nodes/"
+    ):
+        return False
+    return cluster.addresses.get(cluster.events[-1].node) == machine.address
+
+
+def _present_key(cluster, machine):
+    cluster.keys.known[cluster.events[-1].node] = (PENDING, machine.minion_key)
+
+
 def _can_lead(cluster, machine):
     etcd = cluster.etcd
     member = etcd.find(machine.address)
@@ -180,6 +197,7 @@ CHANGES = {
     MEMBER_RETURNS: Change(
         _has_lost_member, lambda cluster, machine: cluster.etcd.readmit(machine), r"^etcd .* list"
     ),
+    KEY_RETURNS: Change(_has_just_left, _present_key, "^DELETE"),
     LEADER_CHANGES: Change(_can_lead, _elect, r"^etcd {address} status"),
 }
 KINDS = (*CHANGES, UPGRADE_STARTS, LOCK_LOST)

@@ -23,6 +23,7 @@ from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
 from metalk8s_expand.operations.replacement import rules
 from tests.simulation import lives, world
 from tests.simulation.cluster import METALK8S, STANDALONE
+from tests.simulation.faults import STOP
 from tests.simulation.mistakes import plant
 from tests.simulation.operator import ViolationError
 from tests.simulation.situations import REFUSALS, SITUATIONS
@@ -122,7 +123,7 @@ ETCD_STEPS = "operations.removal.etcd_steps"
 DRAIN = "operations.removal.drain.steps"
 OUT_OF_SERVICE = "operations.removal.drain.out_of_service"
 REPLACEMENT = "operations.replacement.workflow"
-# Each has a situation, the change of the world that reveals it, the invariant that notices it, and
+# Each has a situation, the kind of fault that reveals it, the invariant that notices it, and
 # the arguments of ``plant``.
 DROPPED_CHECKS = {
     "the guard does not look at the cluster": (
@@ -183,7 +184,7 @@ DROPPED_CHECKS = {
         "remove_dead_worker_whose_pod_cannot_be_deleted",
         world.PORTS_RETURN,
         "keeps_one_writer",
-        (f"{OUT_OF_SERVICE}:release_leftovers", "safety_checks.ensure_machine_is_down(removal)"),
+        (f"{STEPS}:delete_node", "ensure_machine_is_down(removal)"),
     ),
     "a node that was cordoned is not cordoned again": (
         "remove_cordoned_worker",
@@ -316,6 +317,24 @@ DROPPED_CHECKS = {
         world.UPGRADE_STARTS,
         "yields_to_an_upgrade",
         ("operations.expansion.deploy.orchestration:_run_on_same_boot", "run.ensure_alone()"),
+    ),
+    "a removal does not check its goal": (
+        "remove_worker",
+        world.KEY_RETURNS,
+        "succeeds_only_at_its_goal",
+        ("operations.removal.goal:find_remains", "if parts\n", "if False\n"),
+    ),
+    "a step starts after a stop": (
+        "remove_worker",
+        STOP,
+        "stops_on_request",
+        ("runs.operation:Operation.run_steps", "self.run.ensure_step_can_start(step.name)"),
+    ),
+    "a member is removed without a snapshot": (
+        "remove_dead_master",
+        STOP,
+        "saves_a_snapshot_first",
+        (f"{ETCD_STEPS}:remove_member", "save_snapshot(removal)"),
     ),
     "a needed voter is deployed again": (
         "redeploy_master",
