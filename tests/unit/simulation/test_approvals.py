@@ -229,10 +229,11 @@ def test_begun_addition_approves_no_drain_of_its_new_node(cluster):
     ],
     ids=["covered", "a day later", "declared differently", "unrelated request"],
 )
-def test_redeployed_node_is_skipped_only_while_its_record_holds(cluster, meanwhile, deployments):
+@pytest.mark.parametrize("last", ["w-1", "w-2"])
+def test_redeployed_node_is_skipped_only_while_recorded(cluster, meanwhile, deployments, last):
     cluster.add("w-2", "w-3")
     command = "expand w-1,w-2 redeploy=True max_parallel=1"
-    interrupt(cluster, command, "job ended", "w-2", "stop")
+    interrupt(cluster, command, "job ended", last, "stop")
     meanwhile(cluster)
     before = len(cluster.deployments_of("w-1"))
     assert cluster.run(command)["retcode"] == 0
