@@ -135,7 +135,8 @@ class Process:
         try:
             return serve()
         finally:
-            if request == JOURNAL_WRITE:
+            # A run that has taken the lock over would make that write fail.
+            if request == JOURNAL_WRITE and self._fault.kind != world.LOCK_LOST:
                 self._records.append(self._read_moment())
             elif request.startswith("start "):
                 # The record of a job is a part of its start.

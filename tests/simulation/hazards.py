@@ -51,7 +51,9 @@ def find_hazards(cluster, action, name):
         action = "pods released"
     if action in DISRUPTIVE and world.UPGRADE in cluster.master.other_runners:
         yield DURING_UPGRADE
-    if action in DISRUPTIVE_STEPS and fault and fault.kind == STOP:
+    # A stop during the last request before a step has come too late for its check.
+    is_in_time = cluster.process.last_request != cluster.process.hit
+    if action in DISRUPTIVE_STEPS and fault and fault.kind == STOP and is_in_time:
         yield AFTER_STOP
     if action in LOCKED and fault and fault.kind == world.LOCK_LOST:
         yield WITHOUT_LOCK

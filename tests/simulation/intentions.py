@@ -67,7 +67,7 @@ class Intentions:
             self.abandoned.update(machine for machine in dead if machine.name in names)
         # Whoever removes the new node of a replacement has called that replacement off.
         for old, new in self._successors.items():
-            if new in outcome.names and old not in outcome.names:
+            if new in outcome.names and new != outcome.new_name and old not in outcome.names:
                 for group in (self._unwanted, self._leaving, self._removed):
                     group.discard(old)
         self._leaving |= names
