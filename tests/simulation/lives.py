@@ -283,7 +283,11 @@ class Life(stateful.RuleBasedStateMachine):
         cluster.settle()
 
     def _bring_back(self, machine):
-        if machine in self.cluster.intentions.abandoned:
+        # Somebody may have added the member of an abandoned host again.
+        is_needed = self.cluster.etcd.find(machine.address) and not self._keeps_quorum_without(
+            machine
+        )
+        if machine in self.cluster.intentions.abandoned and not is_needed:
             self._reinstall(machine, keeps_id=False)
         elif not machine.is_on or machine.stopped:
             self._tell(f"{machine.name or machine.address} boots")
@@ -299,11 +303,13 @@ class Life(stateful.RuleBasedStateMachine):
         )
 
     def _survives_loss_of(self, machine):
+        return self._keeps_quorum_without(machine) and not self.cluster.master.running_jobs
+
+    def _keeps_quorum_without(self, machine):
         """Restoring etcd from a snapshot is not simulated."""
         etcd = self.cluster.etcd
         others = [voter for voter in etcd.voters if voter.address != machine.address]
-        keeps_quorum = 2 * sum(map(etcd.is_up, others)) > len(etcd.voters)
-        return keeps_quorum and not self.cluster.master.running_jobs
+        return 2 * sum(map(etcd.is_up, others)) > len(etcd.voters)
 
     def _run(self, command, mishap):
         def choose_fault(positions):
