@@ -106,8 +106,9 @@ def reset_host(removal: Removal) -> Task[str]:
 
 def _vacate_host(removal: Removal) -> Task[None]:
     """Make sure that neither workloads nor an etcd member have returned to the host."""
-    # The Node may have been uncordoned since the drain, even if it is cordoned again by now.
-    if is_schedulable(removal) or has_new_pods(removal):
+    node = removal.run.cluster.kube.node(removal.name)
+    # It may have been registered or uncordoned since the plan, and even be cordoned again by now.
+    if (node and not is_cordoned(node)) or has_new_pods(removal):
         cordon_node(removal)
         yield from drain_node(removal)
     if roles.ETCD in removal.plan.roles:

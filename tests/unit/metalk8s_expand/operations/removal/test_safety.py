@@ -6,6 +6,7 @@ import mock
 import pytest
 
 from metalk8s_expand.cluster import etcd_snapshot
+from metalk8s_expand.cluster.nodes.cordon import is_cordoned
 from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
 from metalk8s_expand.platform.errors import ConflictError, PreflightError
 from metalk8s_expand.platform.salt import running_jobs
@@ -343,6 +344,14 @@ class TestChangeDuringTheRun:
 
         assert cluster.remove("w-1")["retcode"] == 0
         assert cluster.kube.evicted == ["ds", "late", "web"]
+
+    def test_node_that_registers_after_the_plan_is_drained(self, cluster, before_step):
+        node = cluster.kube.nodes_by_name.pop("w-1")
+        before_step("retire", lambda: cluster.kube.nodes_by_name.update({"w-1": node}))
+
+        assert cluster.remove("w-1")["retcode"] == 0
+        assert "web" in cluster.kube.evicted
+        assert is_cordoned(node)
 
     @pytest.mark.parametrize("step", DESTRUCTIVE_STEPS)
     def test_destructive_step_marks_the_node_as_partly_removed(self, cluster, step, before_step):
