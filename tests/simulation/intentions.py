@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from metalk8s_expand.runs.journal.reader import read_journal
 from tests.simulation.events import select_destructive
 from tests.simulation.machines import KUBELET
 
@@ -30,6 +31,10 @@ class Intentions:
         """Learn from a command that the operator has chosen to run."""
         changed = {event.node for event in outcome.own_events if "proxy" not in event.kind}
         has_started = outcome.result is None or outcome.report or outcome.own_events
+        if outcome.fault and outcome.function == "replace_node" and not has_started:
+            # The fault may have come between the record of the request and its first change.
+            journal = read_journal(self._cluster.kube) if self._cluster.is_api_up else None
+            has_started = journal and not journal.removals.keys().isdisjoint(outcome.names)
         if outcome.is_run and outcome.exit_code == 0 and outcome.keywords.get("redeploy"):
             self.redeployed.difference_update(outcome.names)
         elif outcome.exit_code != 0:
