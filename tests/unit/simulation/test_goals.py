@@ -1,9 +1,10 @@
-"""A removal or a replacement only exits with 0 if it has seen its goal at the end."""
+"""A command only exits with 0 if it has seen its goal at the end."""
 
 import pytest
 
 from tests.simulation import situations
 from tests.simulation.cluster import METALK8S, PREFIX
+from tests.simulation.machines import MINION
 
 pytestmark = pytest.mark.heavy
 
@@ -49,3 +50,16 @@ def test_replacement_fails_if_its_old_host_returns_during_the_deployment(cluster
     cluster.when(lambda: cluster.deployments_of("w-9"), lambda: cluster.boot_removed(old))
     report = cluster.replace("w-1", new="w-9", force=True)
     assert (report["error"]["code"], "replaced" in report) == ("node-partly-removed", False)
+
+
+def test_expansion_fails_if_a_node_recovers_without_its_minion(cluster):
+    def boot_without_minion():
+        cluster.power_on("w-1")
+        cluster.stop("w-1", MINION)
+
+    cluster.power_off("w-1")
+    cluster.declare("w-2")
+    cluster.when(lambda: cluster.deployments_of("w-2"), boot_without_minion)
+    [error] = filter(None, (node["error"] for node in cluster.expand()["nodes"]))
+    assert [each["code"] for each in error["problem_details"]] == ["minion-unresponsive"]
+    assert cluster.run(error["commands"][0])["ok"]

@@ -21,6 +21,7 @@ from metalk8s_expand.platform.clock import Wait, wait_until
 from metalk8s_expand.platform.errors import ConflictError, DeadlineError, DeployError, ExpandError
 from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.salt.minions import find_unresponsive_minions
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.steps import StepName
@@ -78,6 +79,13 @@ def fail_lost_nodes(expansion: Expansion, plan: Plan) -> None:
         silent = find_unresponsive_kubelets(
             run.cluster.kube, [node.name for node in nodes], run.clock
         )
+        # A node that has recovered by itself may have done so without its minion.
+        recovered = [each.name for each in plan.nodes if each.only_waits]
+        recovered = [name for name in recovered if not expansion.is_unsuccessful(name)]
+        for name in find_unresponsive_minions(run.cluster.minions(), recovered):
+            silent.setdefault(
+                name, Problem("minion-unresponsive", "its minion does not respond", name)
+            )
         wait = Wait("the nodes to be healthy", RENEWAL_TIMEOUT_S, POLL_INTERVAL_S)
         try:
             wait_until(wait, find_problems, run.clock)
