@@ -509,7 +509,7 @@ def test_journal_records_start_and_end_of_every_step(setting: Any) -> None:
     scenario.execute()
     assert list_journal_calls(scenario) == [
         ("step_started", "w-1", "register"), ("node_created", "w-1"), ("step_started", "w-1", "deploy"), ("record_joining", "w-1"), ("job_started", "w-1", "job-1"),
-        ("forget_created_node", "w-1"), ("clear_unfinished", "w-1"), ("step_started", "w-1", "verify"), ("step_started", "w-1", "uncordon"), ("forget_joining", ["w-1"]), ("node_finished", "w-1"),
+        ("forget_created_node", "w-1"), ("clear_unfinished", "w-1"), ("step_started", "w-1", "verify"), ("redeployment_checked", "w-1"), ("step_started", "w-1", "uncordon"), ("forget_joining", ["w-1"]), ("node_finished", "w-1"),
     ]  # fmt: skip
 
 
