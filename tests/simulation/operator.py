@@ -224,6 +224,13 @@ class Operator:
             if outcome.exit_code:
                 return
 
+    def _is_out_of_reach(self, machine, error):
+        """A Node that has registered itself has lost the SSH user of a host that is replaced."""
+        entry = self.cluster.pillar["nodes"].get(machine.name, {})
+        has_lost_login = machine.user != "root" and entry.get("address") != machine.address
+        problems = error["problem_details"] if has_lost_login else []
+        return any(each["code"] == "node-is-alive" for each in [error, *problems])
+
     def _use_kubectl(self, outcome):
         """Lift the cordons that an error names as its cause. Return whether there were any."""
         problems = [each for error in outcome.errors for each in error["problem_details"]]
@@ -283,14 +290,14 @@ class Operator:
         return outcomes
 
     def _work_by_hand(self, outcome):
-        """Scrap a copy, or a host that is to go and whose address nothing records."""
+        """Scrap a copy, or a host that is to go and whose address or login nothing records."""
         self._use_kubectl(outcome)
         for error in outcome.errors:
             if COPY_ADDRESS in error["text"]:
                 self.story.append("the copy is scrapped")
                 self.cluster.machines.pop(COPY_ADDRESS, None)
             machine = self.cluster.minions.find(error["node"])
-            if error["code"] == "node-is-alive" and machine:
+            if machine and self._is_out_of_reach(machine, error):
                 self.story.append(f"{machine.name} is scrapped")
                 self.cluster.machines[machine.address] = Machine(machine.address, "scrapped")
 
