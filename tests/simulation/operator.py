@@ -7,6 +7,7 @@ import re
 from collections import Counter
 from itertools import groupby
 
+from metalk8s_expand.cluster.nodes import manifest
 from tests.simulation import advice, goals, invariants, world
 from tests.simulation.cluster import COPY_ADDRESS, parse_command
 from tests.simulation.faults import Process
@@ -224,12 +225,15 @@ class Operator:
             if outcome.exit_code:
                 return
 
-    def _is_out_of_reach(self, machine, error):
-        """A Node that has registered itself has lost the SSH user of a host that is replaced."""
-        entry = self.cluster.pillar["nodes"].get(machine.name, {})
-        has_lost_login = machine.user != "root" and entry.get("address") != machine.address
-        problems = error["problem_details"] if has_lost_login else []
-        return any(each["code"] == "node-is-alive" for each in [error, *problems])
+    def _restore_login(self, outcome):
+        """A Node that has registered itself has lost the SSH user of the host to replace."""
+        if outcome.function != "replace_node" or "node-is-alive" not in outcome.codes:
+            return
+        [name] = outcome.names
+        machine, node = self.cluster.minions.find(name), self.cluster.kube.nodes_by_name.get(name)
+        if machine and node and machine.user != "root" and manifest.is_self_registered(node):
+            self.story.append(f"root may log in to {name}")
+            machine.user = "root"
 
     def _use_kubectl(self, outcome):
         """Lift the cordons that an error names as its cause. Return whether there were any."""
@@ -290,14 +294,15 @@ class Operator:
         return outcomes
 
     def _work_by_hand(self, outcome):
-        """Scrap a copy, or a host that is to go and whose address or login nothing records."""
+        """Scrap a copy, or a host that is to go and whose address nothing records."""
         self._use_kubectl(outcome)
+        self._restore_login(outcome)
         for error in outcome.errors:
             if COPY_ADDRESS in error["text"]:
                 self.story.append("the copy is scrapped")
                 self.cluster.machines.pop(COPY_ADDRESS, None)
             machine = self.cluster.minions.find(error["node"])
-            if machine and self._is_out_of_reach(machine, error):
+            if error["code"] == "node-is-alive" and machine:
                 self.story.append(f"{machine.name} is scrapped")
                 self.cluster.machines[machine.address] = Machine(machine.address, "scrapped")
 

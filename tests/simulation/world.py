@@ -86,6 +86,10 @@ def end(cluster, outcome):
         machine.stopped.discard(API_SERVER)
     elif kind == POD_ARRIVES:
         cluster.workloads.remove_protected_pods()
+    elif kind == MEMBER_RETURNS and outcome.did_blindly("wiped"):
+        # No check can prevent this, and the repair may take a restore, which is not simulated.
+        if member := cluster.etcd.find(machine.address):
+            del cluster.etcd.listed[member.id]
     elif kind in RETURNS and (kind != HOST_RETURNS or outcome.keywords.get("force")):
         machine.boot()
         machine.is_on, machine.is_firewalled, machine.ssh_failure = False, False, None
