@@ -59,3 +59,12 @@ def test_master_owns_the_member_at_its_address_under_any_name(cluster, state):
         cluster.stop("cp-1", ETCD)
     assert cluster.remove("cp-1" if state == "off" else "cp-7", force=True)["ok"]
     assert bool(cluster.member("cp-1")) == (state != "off")
+
+
+def test_reinstalled_master_is_not_deployed_into_its_dead_voter(cluster):
+    cluster.reinstall("cp-1")
+    cluster.delete_node("cp-1")
+    del cluster.keys.known["cp-1"]
+    [problem] = cluster.expand("cp-1")["error"]["problem_details"]
+    assert cluster.deployments == []
+    assert cluster.run(problem["commands"][0])["ok"]

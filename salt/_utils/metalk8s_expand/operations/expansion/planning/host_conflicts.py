@@ -10,6 +10,7 @@ from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url, forma
 from metalk8s_expand.cluster.nodes import address_conflicts
 from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.planning.repair_rules import KUBELET_KUBECONFIG
 from metalk8s_expand.operations.preflight.hosts import find_missing_files
 from metalk8s_expand.operations.registration.blockers import format_replacement
@@ -41,9 +42,9 @@ def find_unwiped_hosts(
 
 
 def find_voter_conflicts(
-    new_nodes: Sequence[NodeSpec], members: Sequence[Member]
+    cluster: ClusterContext, new_nodes: Sequence[NodeSpec], members: Sequence[Member]
 ) -> dict[str, Problem]:
-    """Reject each node without the etcd role that would seem to own another node's voter."""
+    """Reject each node that would seem to own the voter of another node, or of an earlier host."""
     voters = [member for member in members if member.name and not member.learner]
     blockers = {}
     for node in new_nodes:
@@ -59,7 +60,16 @@ def find_voter_conflicts(
                 replacement = build_command("replace_node", voter.name, new=node.name)
                 message = Hint(message, "; or replace it: ", replacement)
             blockers[node.name] = to_problem(message)
+        elif voter and not voter.responds and not _can_adopt_voter(cluster, node):
+            cause = f"etcd still has the dead member {voter.display_name}; remove it first: "
+            blockers[node.name] = to_problem(Hint(cause, node.replace_commands()))
     return blockers
+
+
+def _can_adopt_voter(cluster: ClusterContext, node: NodeSpec) -> bool:
+    """A host that the master does not know is new, so it lacks the voter's data."""
+    is_known = cluster.keys().is_accepted(node.name)
+    return is_known or get_installer(cluster, node).traits.manages_etcd_member
 
 
 def find_address_conflicts(

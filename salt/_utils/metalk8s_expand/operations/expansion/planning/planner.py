@@ -197,7 +197,7 @@ def _find_blockers(
     blockers |= host_conflicts.find_unwiped_hosts(
         journal, [node for node in active if node.name != snapshot.removed]
     )
-    blockers |= host_conflicts.find_voter_conflicts(new, members)
+    blockers |= host_conflicts.find_voter_conflicts(cluster, new, members)
     blockers |= host_conflicts.find_address_conflicts(
         cluster, settings, new, snapshot.nodes.values()
     )
