@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 from metalk8s_expand.cluster.nodes.cordon import CORDON_TAINT
+from metalk8s_expand.cluster.nodes.termination import is_terminating
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_metadata
 from metalk8s_expand.platform.kubernetes.types import OwnerReference, PodObject, PodVolume
 from metalk8s_expand.platform.sanitize import sanitize
@@ -142,10 +143,6 @@ def format_pod_name(pod: PodObject) -> str:
 def get_pod_identity(pod: PodObject) -> str:
     """Return a Pod's UID, which a replacement does not reuse. Fall back to ``namespace/name``."""
     return get_metadata(pod).get("uid") or format_pod_name(pod)
-
-
-def is_terminating(pod: PodObject) -> bool:
-    return bool(get_metadata(pod).get("deletionTimestamp"))
 
 
 def describe_owner(pod: PodObject) -> str:

@@ -29,7 +29,7 @@ MAX_FINALIZER_LENGTH = 317
 
 
 def is_terminating(node_obj: ApiObject | None) -> bool:
-    """Return whether the Node exists and has a deletion timestamp."""
+    """Return whether a Node or another object exists and has a deletion timestamp."""
     return bool(get_metadata(node_obj or {}).get("deletionTimestamp"))
 
 

@@ -9,6 +9,7 @@ from metalk8s_expand.cluster.nodes import drain_rules, selectors
 from metalk8s_expand.cluster.nodes.manifest import Change
 from metalk8s_expand.cluster.nodes.roles import Taint
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.nodes.termination import is_terminating
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.kubernetes.client import Kube
@@ -86,7 +87,7 @@ def _list_evicted(kube: Kube, update: NodeUpdate) -> dict[str, list[PodObject]]:
 
 def _can_be_evicted(pod: PodObject) -> bool:
     is_static = drain_rules.MIRROR_ANNOTATION in get_annotations(pod)
-    return not (is_static or drain_rules.has_finished(pod) or drain_rules.is_terminating(pod))
+    return not (is_static or drain_rules.has_finished(pod) or is_terminating(pod))
 
 
 def _describe(cause: str, pods: Sequence[PodObject]) -> str:

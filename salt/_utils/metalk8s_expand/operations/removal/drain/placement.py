@@ -12,6 +12,7 @@ from typing import TypedDict
 
 from metalk8s_expand.cluster.nodes import drain_rules, health, selectors
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned
+from metalk8s_expand.cluster.nodes.termination import is_terminating
 from metalk8s_expand.platform.kubernetes import quantities
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_metadata, get_name
 from metalk8s_expand.platform.kubernetes.types import Container, NodeObject, PodObject, PodSpec
@@ -110,7 +111,7 @@ class _NodeLoad:
         self._is_capacity_known = bool(self._free)
         self._pods: list[PodObject] = []
         for pod in pods:
-            if not drain_rules.has_finished(pod) and not drain_rules.is_terminating(pod):
+            if not drain_rules.has_finished(pod) and not is_terminating(pod):
                 self.add(pod)
 
     def add(self, pod: PodObject) -> None:

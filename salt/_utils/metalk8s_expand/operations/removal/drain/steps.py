@@ -14,11 +14,11 @@ from metalk8s_expand.cluster.nodes.drain_rules import (
     find_obstacles,
     format_pod_name,
     get_pod_identity,
-    is_terminating,
     select_daemon_set_pods,
     select_pods_to_evict,
     tolerates_cordon,
 )
+from metalk8s_expand.cluster.nodes.termination import is_terminating
 from metalk8s_expand.operations.removal.drain import api, blocked_pods
 from metalk8s_expand.operations.removal.drain.api import Evictions, compute_grace_left_s, list_pods
 from metalk8s_expand.operations.removal.drain.blocked_pods import BlockedPod, Cause

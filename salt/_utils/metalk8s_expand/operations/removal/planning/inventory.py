@@ -29,7 +29,7 @@ from metalk8s_expand.deployments.interface.departure import AddOnInventory, Depa
 from metalk8s_expand.operations.removal.drain.placement import UnschedulablePod
 from metalk8s_expand.operations.removal.drain.volumes import PinnedVolume
 from metalk8s_expand.platform.hints import Hint
-from metalk8s_expand.platform.kubernetes.metadata import get_labels
+from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_metadata
 from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
 from metalk8s_expand.platform.problems import Problem
 
@@ -154,10 +154,7 @@ class NodeInventory:
     @property
     def finalizers(self) -> list[str]:
         """The finalizers of the Node."""
-        if self.node is None:
-            return []
-        metadata = self.node.get("metadata") or {}
-        return list(metadata.get("finalizers") or ())
+        return list(get_metadata(self.node or {}).get("finalizers") or ())
 
     @property
     def addresses(self) -> dict[str, Sequence[str]]:

@@ -12,9 +12,9 @@ from metalk8s_expand.cluster.nodes.drain_rules import (
     find_obstacles,
     format_pod_name,
     get_pod_identity,
-    is_terminating,
     select_pods_to_evict,
 )
+from metalk8s_expand.cluster.nodes.termination import is_terminating
 from tests.fakes.pods import CLAIM, EMPTY, pod
 
 EPHEMERAL = {"name": "tmp", "ephemeral": {"volumeClaimTemplate": {}}}
