@@ -61,7 +61,7 @@ from metalk8s_expand.operations.status.schema import ApiServersSummary, HealthDa
 from metalk8s_expand.platform.console.names import MAX_FIRST_NAMES, format_first_names
 from metalk8s_expand.platform.documentation import locate_document
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
-from metalk8s_expand.platform.hints import Command, Hint, Text, build_command, join_hints
+from metalk8s_expand.platform.hints import Hint, Text, build_command, join_hints
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import (
@@ -406,8 +406,7 @@ def _find_forgotten_cordons(
     for node_obj in nodes:
         name = get_name(node_obj)
         if name not in known and is_cordoned_by_us(node_obj) and not awaits_pod_test(node_obj):
-            keep = Hint("to keep the node: ", Command(f"kubectl uncordon {name}"))
-            problems += find_cordon_problems(node_obj, advice=keep)
+            problems += find_cordon_problems(node_obj, declared=False)
     return problems
 
 

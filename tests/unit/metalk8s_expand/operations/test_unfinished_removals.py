@@ -186,10 +186,10 @@ def test_replacement_without_its_new_node_does_not_become_a_removal(cluster, cha
         assert cluster.remove("cp-9", force=True)["ok"]
     else:
         del cluster.pillar["nodes"]["cp-9"]
-    commands = list_commands(cluster.run("health"))
-    assert commands.isdisjoint({REMOVE, REPLACE})
-    assert ("expand cp-1" if is_declared else "kubectl uncordon cp-1") in commands
-    assert "removal-unfinished" not in json.dumps(cluster.run("status"))
+    for function in ("health", "status"):
+        commands = list_commands(cluster.run(function))
+        assert commands.isdisjoint({REMOVE, REPLACE})
+        assert ("expand cp-1" if is_declared else "kubectl uncordon cp-1") in commands
 
 
 @pytest.mark.parametrize("is_declared", [True, False])

@@ -147,10 +147,8 @@ def find_cordon_problems(
     elif cordoned_by is None and not declared:
         cordoned_by = "this project, for a run that has not finished"
         hint = Hint(
-            "to keep the node: ",
+            "if that was its add_node, repeat it; otherwise, to keep the node: ",
             Command(f"kubectl uncordon {name}"),
-            "; if that run was its add_node, repeat it instead; if it was its removal: ",
-            build_command("remove_node", name),
         )
     elif cordoned_by is None:
         cordoned_by = "this project until its deployment or removal has ended"

@@ -184,14 +184,15 @@ class TestStatus:
         assert runner.status(certificates=False)["certificates"] == {}
         assert runner.minions.asked == []
 
-    def test_undeclared_node_of_unfinished_removal_has_command_that_works(
+    def test_undeclared_node_with_our_cordon_has_command_that_works(
         self, make_runner: MakeRunner
     ) -> None:
         """``expand`` rejects a name that the pillar does not declare."""
         half_removed = infra("i-9", cordoned=True)
         half_removed["metadata"]["annotations"] = {CORDON_ANNOTATION: "true"}
         [problem] = make_runner(half_removed).status()["undeclared"]["i-9"]["problems"]
-        assert "salt-run metalk8s_expand.remove_node i-9" in problem
+        # Without a record of its removal, the cordon may be that of an abandoned replacement.
+        assert "remove_node" not in problem
         assert "kubectl uncordon i-9" in problem
         assert "expand i-9" not in problem
 
