@@ -281,6 +281,7 @@ class Cluster:
         node["spec"].pop("unschedulable", None)
         forget_cordon_manager(node)
         self.intentions.cordoned.discard(node["metadata"]["uid"])
+        self.intentions.note_uncordon(name)
         self.kube.changed(node)
         self.settle()
 

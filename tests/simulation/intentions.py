@@ -18,6 +18,8 @@ class Intentions:
         self._leaving = set()
         # Those of them that are only to go if the node of this name takes their place.
         self._successors = {}
+        # The old nodes of replacements that a killed command may not have got to call off.
+        self._possibly_unwanted = set()
         # The removed nodes that nobody has asked for since.
         self._removed = set()
         # The machines that the operator has declared to be off for good.
@@ -54,13 +56,21 @@ class Intentions:
 
     @property
     def has_unfinished_replacement(self):
-        return any(map(self._successors.get, self._unwanted))
+        return any(map(self._successors.get, self._unwanted | self._possibly_unwanted))
 
     def is_settled(self, name):
         """Return whether neither a removal nor a deployment of a node is under way."""
         annotations = self._cluster.node(name)["metadata"]["annotations"]
         is_marked = any(key.endswith(("in-progress", "probe-pending")) for key in annotations)
         return name not in self._unwanted and not is_marked
+
+    def note_uncordon(self, name):
+        """That calls off the removal of a node that was only drained."""
+        is_intact = self._cluster.minions.find(name) and not any(
+            event.node == name for event in select_destructive(self._cluster.events)
+        )
+        if is_intact:
+            self._leaving.discard(name)
 
     def note_request(self, name):
         self._removed.discard(name)
@@ -73,6 +83,8 @@ class Intentions:
         # Whoever removes the new node of a replacement has called that replacement off.
         for old, new in self._successors.items():
             if new in outcome.names and new != outcome.new_name and old not in outcome.names:
+                if old in self._unwanted and outcome.result is None and not outcome.own_events:
+                    self._possibly_unwanted.add(old)
                 for group in (self._unwanted, self._leaving, self._removed):
                     group.discard(old)
         self._leaving |= names
