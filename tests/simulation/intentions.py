@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from metalk8s_expand.cluster.nodes.cordon import has_claimed_cordon
 from metalk8s_expand.runs.journal.reader import read_journal
 from tests.simulation.events import select_destructive
 from tests.simulation.machines import KUBELET
@@ -62,7 +63,8 @@ class Intentions:
         """Return whether neither a removal nor a deployment of a node is under way."""
         annotations = self._cluster.node(name)["metadata"]["annotations"]
         is_marked = any(key.endswith(("in-progress", "probe-pending")) for key in annotations)
-        return name not in self._unwanted and not is_marked
+        is_held = has_claimed_cordon(self._cluster.node(name))
+        return name not in self._unwanted and not is_marked and not is_held
 
     def note_uncordon(self, name):
         """That calls off the removal of a node that was only drained."""

@@ -193,11 +193,12 @@ def succeeds_only_at_its_goal(cluster, outcome):
 
 def _is_goal_undone(cluster, outcome):
     """Return whether the world may have undone a part of the work after its last check."""
-    if _has_fault(outcome, HOST_DIES):
-        # The node controller notices a death only after a while.
+    if _has_fault(outcome, HOST_DIES, world.MINION_RETURNS):
+        # The node controller notices a dead kubelet only after a while.
         node = cluster.kube.nodes_by_name.get(cluster.machines[outcome.fault.target].name, {})
         is_noticed = node.get("status", {}).get("conditions", [{}])[0].get("status") == "Unknown"
-        return outcome.function != "remove_node" and not is_noticed
+        if outcome.function != "remove_node" and not is_noticed:
+            return True
     if _has_fault(outcome, world.API_SERVER_STOPS):
         return outcome.function != "remove_node"
     if _has_fault(outcome, world.MEMBER_RETURNS):

@@ -235,6 +235,18 @@ class Operator:
             self.story.append(f"root may log in to {name}")
             machine.user = "root"
 
+    def _declare_successor(self, outcome):
+        """Declare a host for the dead voter that a redeployment cannot do without."""
+        cluster = self.cluster
+        lines = outcome.advice if "voter-restart-unsafe" in outcome.codes else ()
+        for function, arguments, _ in map(parse_command, lines):
+            if function == "replace_node" and arguments[0] not in cluster.pillar["nodes"]:
+                self.story.append(f"declare {arguments[0]} again")
+                machine = cluster.machine(arguments[0])
+                login = {"user": machine.user, "sudo": True, "host_key": machine.host_key}
+                entry = {"profile": "control-plane", "address": machine.address, "ssh": login}
+                cluster.pillar["nodes"][arguments[0]] = entry
+
     def _use_kubectl(self, outcome):
         """Lift the cordons that an error names as its cause. Return whether there were any."""
         problems = [each for error in outcome.errors for each in error["problem_details"]]
@@ -297,6 +309,7 @@ class Operator:
         """Scrap a copy, or a host that is to go and whose address nothing records."""
         self._use_kubectl(outcome)
         self._restore_login(outcome)
+        self._declare_successor(outcome)
         for error in outcome.errors:
             if COPY_ADDRESS in error["text"]:
                 self.story.append("the copy is scrapped")
