@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from metalk8s_expand.cluster.nodes.cordon import has_claimed_cordon
 from metalk8s_expand.runs.journal.reader import read_journal
-from tests.simulation.events import select_destructive
+from tests.simulation.events import Event, select_destructive
 from tests.simulation.machines import KUBELET
 
 JOINING = ("preparation started", "node created", "deployment started")
@@ -94,7 +94,11 @@ class Intentions:
         if outcome.exit_code == 0:
             self._unwanted.difference_update(outcome.names)
         for name in outcome.names:
-            self._successors[name] = outcome.new_name
+            # Once the old node is gone, a reused name stands for its successor.
+            is_taken_over = (
+                outcome.new_name == name and Event("node created", name) in outcome.events
+            )
+            self._successors[name] = None if is_taken_over else outcome.new_name
         if new := outcome.new_name:
             self._leaving.discard(new)
             self._removed.discard(new)
