@@ -59,8 +59,8 @@ def leave_registry(removal: Removal) -> Task[str]:
 
 
 def is_schedulable(removal: Removal) -> bool:
-    """Return whether a Node that is to be drained has been uncordoned since the plan was made."""
-    if not removal.plan.has_step(StepName.DRAIN):
+    """Return whether the planned Node has been uncordoned since the plan was made."""
+    if removal.inventory.node is None:
         return False
     node = removal.run.cluster.kube.node(removal.name)
     return node is not None and not is_cordoned(node)

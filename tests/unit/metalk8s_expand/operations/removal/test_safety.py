@@ -345,6 +345,15 @@ class TestChangeDuringTheRun:
         assert cluster.remove("w-1")["retcode"] == 0
         assert cluster.kube.evicted == ["ds", "late", "web"]
 
+    def test_dead_node_is_cordoned_again_before_its_pods_are_released(self, cluster, before_step):
+        cluster.power_off("w-1")
+        cluster.cordon("w-1")
+        before_step("guard", lambda: cluster.uncordon("w-1"))
+
+        steps = step_names(cluster.remove("w-1", force=True))
+
+        assert steps[1:3] == ["cordon", "out_of_service"]
+
     def test_node_that_registers_after_the_plan_is_drained(self, cluster, before_step):
         node = cluster.kube.nodes_by_name.pop("w-1")
         before_step("retire", lambda: cluster.kube.nodes_by_name.update({"w-1": node}))
