@@ -18,8 +18,6 @@ from metalk8s_expand.platform.hints import Text
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem
 
-# ``planning/render.py`` recognizes a new node by these two reasons.
-NO_NODE = "no Node of this name exists"
 NEVER_DEPLOYED = "it was never deployed"
 AWAITS_RECOVERY = "it is deployed but unhealthy, so expand only waits for it to recover"
 
@@ -87,7 +85,7 @@ def reason_to_revert_roles(node: DeclaredNode) -> str | None:
 def reason_to_register(node: DeclaredNode) -> str | None:
     """Return why the Node object has to be created or updated, or None if it is up to date."""
     if node.node_obj is None:
-        return NO_NODE
+        return "no Node of this name exists"
     # Other nodes act on role labels, so the deploy step sets new ones at the last moment.
     if not node.change_count or node.role_change.added:
         return None

@@ -383,3 +383,18 @@ def test_fault_on_the_master_is_not_blamed_on_the_tree(site):
     site.declare("w-1")
     with mock.patch.object(inspection, "open_renderer", side_effect=UnreachableError("no pillar")):
         assert list_codes(site.prepare()["error"]) == ["inspection-failed"]
+
+
+def test_plan_explains_only_a_repeated_preparation(site):
+    site.declare("w-1")
+    site.prepare()
+    site.stop("w-1", MINION)
+    site.declare("w-2")
+
+    workers = site.plan()["workers"]
+    with mock.patch.dict(site.opts, {"__cli": "salt-run", "output": None}):
+        causes = site.plan()["text"].partition("Why:")[2].partition("Order:")[0]
+
+    states = [(each["prepared_before"], each["registered"], each["deployed"]) for each in workers]
+    assert states == [(True, False, False), (False, False, False)]
+    assert ("w-1" in causes, "w-2" in causes) == (True, False)

@@ -100,6 +100,7 @@ def build_node_plan(
         steps=select_steps(EXPANSION_STEPS, declared_node),
         changes=changes,
         problems=diagnosis.problems,
+        is_registered=node_obj is not None,
         is_deployed=node_obj is not None and is_deployed(node_obj),
         hint=diagnosis.hint,
         traits=get_traits(node) if reason_to_deploy(declared_node) else Traits(),

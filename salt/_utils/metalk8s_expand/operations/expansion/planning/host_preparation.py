@@ -37,7 +37,8 @@ class NewHosts:
         # Until it has a Node, the states cannot find a host that is not in the pillar.
         if node_plan.adjustments.preparation is None or not is_in_pillar:
             return _prepare_in_turn(node_plan)
-        return add_prepare_step(node_plan, gap)
+        was_prepared = node_plan.name in self.recorded
+        return add_prepare_step(replace(node_plan, was_prepared=was_prepared), gap)
 
     def list_warnings(self, node_plans: Iterable[NodePlan]) -> list[Problem]:
         return [

@@ -30,8 +30,9 @@ from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.plans import RESTART_PROXIES, UPDATE_PROXIES
 from metalk8s_expand.runs.steps import StepName
 
-# The keys of ``NodePlanData`` that hold messages.
+# The keys of ``NodePlanData`` that hold messages, and those that only explain the steps.
 MESSAGE_KEYS = ("problems", "remedy", "refused", "commands")
+IGNORED_KEYS = (*MESSAGE_KEYS, "prepared", "prepared_before", "registered", "deployed")
 NEW_NODE_MESSAGE = "was not in the plan, and now needs steps"
 SSH_ANNOTATION_PATH_PREFIX = "metadata.annotations[metalk8s.scality.com/ssh-"
 
@@ -161,11 +162,10 @@ def _is_changed_or_rejected(node_plan: NodePlanData) -> bool:
 
 def _compute_node_identity(node_plan: NodePlanData) -> NodeIdentity:
     """Return a node's settings, step names and planned changes, without human-readable messages."""
-    identity = {key: value for key, value in node_plan.items() if key not in MESSAGE_KEYS}
+    identity = {key: value for key, value in node_plan.items() if key not in IGNORED_KEYS}
     identity["steps"] = [
         step["name"] for step in node_plan["steps"] if step["name"] != StepName.PREPARE
     ]
-    identity.pop("prepared", None)
     if adjustments := node_plan.get("adjustments"):
         identity["adjustments"] = {
             key: value for key, value in adjustments.items() if key != "skipped_uncordon"

@@ -65,10 +65,12 @@ class NodePlan:
     skipped_checks: tuple[str, ...] = ()
     # The health problems of a deployed node. Their wording may vary between two plans.
     problems: tuple[Problem, ...] = ()
-    # Whether a kubelet has ever reported the Node's status.
+    # Whether the Node exists, and whether a kubelet has ever reported its status.
+    is_registered: bool = False
     is_deployed: bool = False
-    # Whether an earlier run has prepared the host for this declaration.
+    # Whether an earlier run has prepared the host for this declaration, or only for another one.
     is_prepared: bool = False
+    was_prepared: bool = False
     # Whether this run prepares the host without waiting for the node's turn to join.
     prepares_ahead: bool = False
     # What the operator should do if the problems persist.
@@ -181,6 +183,9 @@ class NodePlan:
             "added_roles": list(self.role_change.added),
             "version": self.node.version,
             "prepared": self.is_prepared,
+            "prepared_before": self.was_prepared,
+            "registered": self.is_registered,
+            "deployed": self.is_deployed,
             "ssh": cast(SshData, asdict(self.node.ssh)),
             "skip": list(self.skipped_checks),
             "steps": [{"name": step.name, "reason": str(step.reason)} for step in self.steps],

@@ -25,7 +25,6 @@ from metalk8s_expand.operations.expansion.planning.schema import (
     PreviewData,
     WaveData,
 )
-from metalk8s_expand.operations.expansion.step_reasons import NEVER_DEPLOYED, NO_NODE
 from metalk8s_expand.operations.preflight.render import render_preflight
 from metalk8s_expand.platform.console.error_text import render_error
 from metalk8s_expand.platform.console.formatting import format_count
@@ -178,8 +177,7 @@ def get_action(node: NodePlanData) -> str:
         return REFUSED
     if {step["name"] for step in node["steps"]} == {StepName.VERIFY}:
         return WAITING
-    is_new = any(step["reason"] in (NO_NODE, NEVER_DEPLOYED) for step in node["steps"])
-    return ADDED if is_new else CHANGED
+    return CHANGED if node["deployed"] else ADDED
 
 
 def _render_table(plan: PlanData, nodes: Sequence[NodePlanData]) -> Block:
@@ -299,14 +297,11 @@ def _render_causes(node: NodePlanData) -> list[Paragraph]:
     """Render why an existing node is in the plan. A new node needs no explanation."""
     if get_action(node) == WAITING:
         return _render_steps(node)
-    steps = [
-        step
-        for step in node["steps"]
-        if step["name"] in STEPS_WITH_OWN_REASON and step["reason"] != NEVER_DEPLOYED
-    ]
+    for_new_node = (StepName.PREPARE,) if node["prepared_before"] else ()
+    explained = STEPS_WITH_OWN_REASON if node["deployed"] else for_new_node
+    steps = [step for step in node["steps"] if step["name"] in explained]
     lines = _render_steps({**node, "steps": steps})
-    is_unregistered = any(step["reason"] == NO_NODE for step in node["steps"])
-    if node["refused"] or is_unregistered:
+    if node["refused"] or not node["registered"]:
         return lines
     return lines + _render_changes(node)
 

@@ -55,8 +55,12 @@ class NodePlanData(TypedDict):
     # Those of the roles that a deployed node lacks. Plans of earlier releases do not have this key.
     added_roles: list[str]
     version: str
-    # Whether its host is prepared already. Plans of earlier releases do not have this key.
+    # Whether its host is prepared already; has to be prepared again; has a Node; and has ever run
+    # a kubelet. Plans of earlier releases do not have these keys.
     prepared: bool
+    prepared_before: bool
+    registered: bool
+    deployed: bool
     ssh: SshData
     # The preflight checks to skip.
     skip: list[str]
