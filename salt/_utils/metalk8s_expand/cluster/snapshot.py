@@ -9,7 +9,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 
 
@@ -27,8 +27,7 @@ class ClusterSnapshot:
     wiped_node: NodeObject | None = None
 
     def select_nodes(self, role: str) -> list[NodeObject]:
-        label = roles.format_label_key(role)
-        return [node_obj for node_obj in self.nodes.values() if label in get_labels(node_obj)]
+        return [node_obj for node_obj in self.nodes.values() if roles.has_role(node_obj, role)]
 
     @property
     def control_plane(self) -> list[NodeObject]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import re
 import shlex
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from decimal import Decimal
 from typing import Protocol
@@ -43,10 +43,8 @@ class Command:
     """A command line that is ready to be pasted into a shell."""
 
     text: str
-    # What ``build_command`` was given. Empty for any other command, and after a trip through JSON.
+    # The runner function. Empty for any other command, and after a trip through JSON.
     function: str = field(default="", compare=False)
-    args: tuple[object, ...] = field(default=(), compare=False)
-    kwargs: Mapping[str, object] = field(default_factory=dict, compare=False)
 
     def __str__(self) -> str:
         return self.text
@@ -145,7 +143,7 @@ def build_command(function: str, *args: object, **kwargs: object) -> Command:
         if value is not None:
             words.append(f"{name}={_format_yaml_value(value)}")
     text = " ".join([RUNNER_PREFIX + function, *map(_quote_for_shell, words)])
-    return Command(text, function, args, kwargs)
+    return Command(text, function)
 
 
 def _quote_for_shell(word: str) -> str:

@@ -142,7 +142,7 @@ def _identify_without_login(expected: ExpectedHost, host: HostInventory) -> Iden
 
 
 def _is_ours_without_key(expected: ExpectedHost, report: HostReport) -> bool:
-    """MetalK8s's minion only receives the master's key once it has been accepted."""
+    """Return whether a minion is ours, before it is accepted and receives the master's key."""
     if report.servers:
         # A clone may have the Node's machine ID and address, but belong to another cluster.
         return _uses_our_servers(expected, report)
@@ -155,7 +155,7 @@ def has_other_machine_id(expected: ExpectedHost, report: HostReport) -> bool:
 
 
 def _identify_unnamed(expected: ExpectedHost, report: HostReport) -> Identity:
-    """A reset removes the name, and a deployment may fail before it has configured one."""
+    """Identify a machine whose name a reset has removed, or a deployment has not yet set."""
     if has_other_machine_id(expected, report):
         return Identity.OTHER_MACHINE_ID
     uses_our_servers = _uses_our_servers(expected, report)
@@ -224,7 +224,7 @@ def _list_responders(
 
 
 def _is_another_node(expected: ExpectedHost, host: HostInventory) -> bool:
-    """Only another name proves this. A restore of the Salt master also changes the master's key."""
+    """Return whether it has another name. Another master key may only stem from a restore."""
     return bool(host.report and host.report.names and expected.name not in host.report.names)
 
 

@@ -25,6 +25,7 @@ from metalk8s_expand.platform.kubernetes.metadata import (
     get_labels,
     get_metadata,
     get_name,
+    get_taints,
 )
 from metalk8s_expand.platform.kubernetes.types import Condition, NodeObject, PodObject
 from metalk8s_expand.platform.parsing.addresses import canonicalize
@@ -165,8 +166,7 @@ def find_cordon_problems(
 def find_out_of_service_problems(node_obj: NodeObject) -> list[Problem]:
     """Check for the out-of-service taint on a Ready Node, from which it evicts all Pods."""
     key, name = manifest.OUT_OF_SERVICE_TAINT.key, get_name(node_obj)
-    taints = (node_obj.get("spec") or {}).get("taints") or ()
-    if find_ready_problems(node_obj) or all(taint["key"] != key for taint in taints):
+    if find_ready_problems(node_obj) or all(taint["key"] != key for taint in get_taints(node_obj)):
         return []
     command = Command(f"kubectl taint node {name} {key}-")
     message = Hint(f"is running, but has the taint {key}; to keep the node: ", command)
