@@ -13,10 +13,10 @@ from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.deployments.metalk8s.adjustments.state_calls import (
     REQUISITES,
     States,
+    find_shared_states,
     list_calls,
     list_declarations,
     list_targets,
-    shares_arguments,
 )
 
 ACCEPT_FUNCTION = "metalk8s_saltutil.accept_minion"
@@ -172,13 +172,11 @@ def _has_only_target(state: object, node: str) -> bool:
 
 def _is_self_contained(states: States, deployment: States) -> bool:
     """Return whether these states can be copied into a job's arguments, and run alone."""
-    for state_id, state in states.items():
+    for state in states.values():
         for _, arguments in list_declarations(state):
             requisites = arguments.keys() & (REQUISITES - _ORDERING)
             targets = {target for key in requisites for target in list_targets(arguments[key])}
             # A pillar may have secrets.
             if targets - states.keys() or arguments.keys() & {"pillar", "use"}:
                 return False
-        if shares_arguments(deployment, state_id):
-            return False
-    return True
+    return find_shared_states(deployment).isdisjoint(states)

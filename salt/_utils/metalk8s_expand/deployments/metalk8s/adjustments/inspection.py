@@ -251,11 +251,8 @@ class _Inspector:
             for state_id, state in states.items():
                 deployment.setdefault(state_id, []).extend(self._list_calls(state_id, state))
         # A state that inherits the arguments of a no-op would become one too.
-        adjustable = {
-            state_id: calls
-            for state_id, calls in deployment.items()
-            if not any(state_calls.shares_arguments(states, state_id) for states in variants)
-        }
+        shared = {key for states in variants for key in state_calls.find_shared_states(states)}
+        adjustable = {key: calls for key, calls in deployment.items() if key not in shared}
         skipped = rules.find_states(adjustable, rules.is_controller_manager_kill)
         deferred = rules.find_states(adjustable, rules.is_dns_restart)
         skipped_uncordon = rules.find_states(

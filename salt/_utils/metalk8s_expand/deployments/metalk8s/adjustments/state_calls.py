@@ -73,19 +73,17 @@ def list_calls(state_id: str, state: object) -> list[Call]:
     return calls
 
 
-def shares_arguments(states: States, state_id: str) -> bool:
-    """Return whether another state inherits this state's arguments through ``use``."""
-    names = {state_id}
-    for _, arguments in list_declarations(states.get(state_id)):
-        if "use_in" in arguments:
-            return True
-        names.add(str(arguments.get("name", state_id)))
-    for state in states.values():
-        for _, arguments in list_declarations(state):
-            patterns = list_targets(arguments.get("use"))
-            if any(fnmatchcase(name, pattern) for name in names for pattern in patterns):
-                return True
-    return False
+def find_shared_states(states: States) -> set[str]:
+    """Return the IDs of the states whose arguments another state inherits through ``use``."""
+    declared = [(key, each) for key in states for _, each in list_declarations(states[key])]
+    patterns = [pattern for _, each in declared for pattern in list_targets(each.get("use"))]
+    shared = set()
+    for state_id, arguments in declared:
+        names = (state_id, str(arguments.get("name", state_id)))
+        is_used = any(fnmatchcase(name, pattern) for name in names for pattern in patterns)
+        if is_used or "use_in" in arguments:
+            shared.add(state_id)
+    return shared
 
 
 def list_targets(requisite: object) -> list[str]:
