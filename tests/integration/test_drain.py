@@ -13,6 +13,7 @@ import pytest
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned, is_cordoned_by_us
+from metalk8s_expand.cluster.workloads import eviction
 from metalk8s_expand.deployments.metalk8s import dependents
 from metalk8s_expand.operations.removal.drain import api as drain_api
 from metalk8s_expand.operations.removal.drain.api import PERSISTENT_VOLUMES
@@ -177,13 +178,13 @@ def test_overlapping_budgets_are_named(cluster, kube):
 def test_webhook_that_is_down_is_named(cluster, kube):
     pod = create_pod(kube, "web")
     kube.create(WEBHOOKS, manifests.eviction_webhook("down", "https://127.0.0.1:1/"))
-    eventually("the webhook", lambda: not drain_api.evict(kube, pod, dry_run=True).accepted)
+    eventually("the webhook", lambda: not eviction.evict(kube, pod, dry_run=True).accepted)
 
     report = cluster.remove("w-1", drain_timeout_s=6)
 
     assert (report["retcode"], causes(report)) == (7, {"web": "webhook-unavailable"})
     kube.request("DELETE", WEBHOOKS)
-    eventually("no webhook", lambda: drain_api.evict(kube, pod, dry_run=True).accepted)
+    eventually("no webhook", lambda: eviction.evict(kube, pod, dry_run=True).accepted)
 
 
 def test_pod_with_a_finalizer_leaves_after_the_suggested_command(cluster, kube, server):
@@ -293,7 +294,7 @@ def test_objects_with_another_uid_are_left_alone(cluster, kube):
     pod = create_pod(kube, "web")
     successor = json.loads(json.dumps(pod).replace(pod["metadata"]["uid"], OTHER_UID))
 
-    assert drain_api.evict(kube, successor).status == 409
+    assert eviction.evict(kube, successor).status == 409
     with pytest.raises(ConflictError):
         drain_api.cordon(kube, "w-1", OTHER_UID, {})
     with pytest.raises(ConflictError):

@@ -22,6 +22,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.snapshot import read_snapshot
+from metalk8s_expand.cluster.workloads import eviction
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.metalk8s import dependents, references
 from metalk8s_expand.deployments.metalk8s.registry import list_archives
@@ -314,7 +315,7 @@ def empty(admin: Kube, kube: Kube) -> None:
     uid = node["metadata"]["uid"]
     drain_api.cordon(kube, "leaving", uid, {})
     [pod] = list_pods(kube, "leaving")
-    assert drain_api.evict(kube, pod).accepted
+    assert eviction.evict(kube, pod).accepted
     assert list_attachments(kube) == {}
     assert dependents.Dependents(kube, ["leaving"]).warn_about_unlisted() == []
     assert not any(kube.list_all(kind.path, kind.query) for kind in dependents.DEPENDENTS)

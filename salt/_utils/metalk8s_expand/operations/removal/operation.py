@@ -9,8 +9,9 @@ from functools import cached_property
 from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.members import Member, find_by_node
 from metalk8s_expand.cluster.hosts.verdict import Verdict
-from metalk8s_expand.operations.removal.drain.api import Evictions, list_attachments
-from metalk8s_expand.operations.removal.drain.blocked_pods import BlockedPod
+from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod
+from metalk8s_expand.cluster.workloads.eviction import Evictions
+from metalk8s_expand.operations.removal.drain.api import list_attachments
 from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.operations.removal.planning import discovery, liveness
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory

@@ -19,9 +19,11 @@ from metalk8s_expand.cluster.nodes.drain_rules import (
     tolerates_cordon,
 )
 from metalk8s_expand.cluster.nodes.termination import is_terminating
-from metalk8s_expand.operations.removal.drain import api, blocked_pods
-from metalk8s_expand.operations.removal.drain.api import Evictions, compute_grace_left_s, list_pods
-from metalk8s_expand.operations.removal.drain.blocked_pods import BlockedPod, Cause
+from metalk8s_expand.cluster.workloads import blocked_pods
+from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod, Cause, compute_grace_left_s
+from metalk8s_expand.cluster.workloads.eviction import UNFINISHED, EvictionResult, Evictions
+from metalk8s_expand.operations.removal.drain import api
+from metalk8s_expand.operations.removal.drain.api import list_pods
 from metalk8s_expand.operations.removal.kubelet_monitor import KubeletMonitor
 from metalk8s_expand.operations.removal.operation import Removal
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
@@ -189,7 +191,7 @@ def predict_blocked_pods(
 
 
 def _explain_rejections(
-    kube: Kube, results: Sequence[tuple[PodObject, api.EvictionResult]]
+    kube: Kube, results: Sequence[tuple[PodObject, EvictionResult]]
 ) -> dict[str, BlockedPod]:
     """Explain each failed eviction, by the Pod's UID."""
     list_unscheduled = cache(partial(api.list_unscheduled_pods, kube))
@@ -380,7 +382,7 @@ class _Drain:
             return self._clock.monotonic() < block_until
 
         is_complete = self._evictions.wait(may_wait)
-        results = [each for each in self._evictions.results if each[1] is not api.UNFINISHED]
+        results = [each for each in self._evictions.results if each[1] is not UNFINISHED]
         for pod, _ in results:
             self._rejections.pop(get_pod_identity(pod), None)
         self._rejections |= _explain_rejections(self._kube, results)
@@ -401,7 +403,7 @@ class _Drain:
             return blocked_pods.explain_termination(pod, grace_left_s)
         uid = get_pod_identity(pod)
         if uid not in self._rejections and self._clock.monotonic() >= self._deadline:
-            return blocked_pods.explain_rejection(pod, None, api.UNFINISHED.message)
+            return blocked_pods.explain_rejection(pod, None, UNFINISHED.message)
         return self._rejections.get(uid)
 
     def _report_progress(self, pending_count: int) -> None:

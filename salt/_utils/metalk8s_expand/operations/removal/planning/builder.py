@@ -8,9 +8,9 @@ from dataclasses import replace
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.hosts.verdict import Identity
 from metalk8s_expand.cluster.nodes import drain_rules
+from metalk8s_expand.cluster.workloads.placement import CAUSES
 from metalk8s_expand.deployments.interface.departure import Outcome
 from metalk8s_expand.operations.registration.evictions import EVICTION_CODE
-from metalk8s_expand.operations.removal.drain.placement import CAUSES
 from metalk8s_expand.operations.removal.planning.blockers import (
     find_blockers,
     find_control_plane_blockers,

@@ -25,12 +25,12 @@ from metalk8s_expand.cluster.nodes.node_addresses import (
     list_etcd_nodes,
     list_internal_ips,
 )
+from metalk8s_expand.cluster.workloads.placement import find_unschedulable
 from metalk8s_expand.deployments.cluster_wide.removal import HOST_FILES, inspect_add_ons
 from metalk8s_expand.operations.queue import store as queue_store
 from metalk8s_expand.operations.registration.ownership_store import has_record
 from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.removal.drain.api import list_pods
-from metalk8s_expand.operations.removal.drain.placement import find_unschedulable
 from metalk8s_expand.operations.removal.planning import arrival, liveness, storage
 from metalk8s_expand.operations.removal.planning.contacts import find_contact, redirect_contact
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory

@@ -25,8 +25,8 @@ from metalk8s_expand.cluster.nodes.node_addresses import list_host_addresses, li
 from metalk8s_expand.cluster.nodes.preparation import Preparation
 from metalk8s_expand.cluster.nodes.presence import Presence
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.workloads.placement import UnschedulablePod
 from metalk8s_expand.deployments.interface.departure import AddOnInventory, DepartingNode, HostFiles
-from metalk8s_expand.operations.removal.drain.placement import UnschedulablePod
 from metalk8s_expand.operations.removal.drain.volumes import PinnedVolume
 from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_metadata

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from metalk8s_expand.operations.removal.drain.blocked_pods import BlockedPod
+from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod
 from metalk8s_expand.operations.removal.planning.blockers import Blocker
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.removal.planning.schema import FindingsData, GuardData, NodePlanData

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPodData
 from metalk8s_expand.deployments.interface.traits import CLEAN_UP_LEARNER
-from metalk8s_expand.operations.removal.drain.blocked_pods import BlockedPodData
 from metalk8s_expand.operations.removal.planning.schema import (
     BatchPlanData,
     GuardData,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TypedDict, final
 
-from metalk8s_expand.operations.removal.drain.blocked_pods import BlockedPodData
-from metalk8s_expand.operations.removal.drain.placement import UnschedulablePod
+from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPodData
+from metalk8s_expand.cluster.workloads.placement import UnschedulablePod
 from metalk8s_expand.platform.problems import ProblemData
 from metalk8s_expand.runs.steps import PlannedStepData
 

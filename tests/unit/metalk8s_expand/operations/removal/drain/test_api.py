@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from metalk8s_expand.cluster.workloads import eviction
 from metalk8s_expand.operations.removal.drain import api as drain_api
 from metalk8s_expand.operations.removal.drain.api import (
     get_bound_volumes,
@@ -50,7 +51,7 @@ class FakeApi:
 
 def test_eviction_requires_uid_of_pod() -> None:
     api = FakeApi()
-    drain_api.evict(api, POD)  # type: ignore[arg-type]
+    eviction.evict(api, POD)  # type: ignore[arg-type]
     [(method, path, body)] = api.asked
     assert (method, path) == ("POST", "/api/v1/namespaces/ns/pods/p/eviction")
     assert body["apiVersion"] == "policy/v1"
@@ -59,7 +60,7 @@ def test_eviction_requires_uid_of_pod() -> None:
 
 def test_dry_run_is_requested_from_admission_and_from_the_deletion() -> None:
     api = FakeApi()
-    drain_api.evict(api, POD, dry_run=True)
+    eviction.evict(api, POD, dry_run=True)
     [(_, _, body)] = api.asked
     assert (api.query, body["deleteOptions"]["dryRun"]) == ({"dryRun": "All"}, ["All"])
 
@@ -68,7 +69,7 @@ def test_dry_run_is_requested_from_admission_and_from_the_deletion() -> None:
     ("status", "accepted"), [(200, True), (201, True), (300, False), (429, False)]
 )
 def test_only_a_success_is_accepted(status: int, accepted: bool) -> None:
-    assert drain_api.evict(FakeApi(status=status), POD).accepted is accepted
+    assert eviction.evict(FakeApi(status=status), POD).accepted is accepted
 
 
 def test_pods_of_one_node() -> None:

@@ -3,7 +3,7 @@
 import pytest
 
 from metalk8s_expand.cluster.nodes.manifest import HOSTNAME_LABEL
-from metalk8s_expand.operations.removal.drain import placement
+from metalk8s_expand.cluster.workloads import placement
 from tests.fakes.pods import pod
 
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"

@@ -10,7 +10,7 @@ from metalk8s_expand.cluster.nodes.drain_rules import describe_owner, format_pod
 from metalk8s_expand.cluster.nodes.termination import CLEAR_FINALIZERS
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.hints import Command, Hint, Text, serialize_commands
-from metalk8s_expand.platform.kubernetes.metadata import get_labels
+from metalk8s_expand.platform.kubernetes.metadata import get_labels, parse_timestamp
 from metalk8s_expand.platform.kubernetes.types import PodObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
@@ -149,6 +149,12 @@ def _classify_rejection(message: str) -> Cause:
         if marker in message:
             return cause
     return Cause.API_ERROR
+
+
+def compute_grace_left_s(pod: PodObject, now: float) -> float:
+    """Return the seconds until a terminating Pod's grace period ends; negative if it is over."""
+    # Despite its name, deletionTimestamp is the end of the grace period.
+    return parse_timestamp(pod["metadata"]["deletionTimestamp"]) - now
 
 
 def explain_termination(pod: PodObject, grace_left_s: float) -> BlockedPod:
