@@ -16,6 +16,7 @@ from metalk8s_expand.cluster.nodes.cordon import (
     is_cordoned,
     is_cordoned_by_deployment,
 )
+from metalk8s_expand.cluster.nodes.pod_status import explain_containers
 from metalk8s_expand.cluster.nodes.roles import ETCD, MASTER
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.nodes.termination import is_terminating
@@ -198,7 +199,7 @@ def find_unready_static_pods(node: NodeSpec, pods: Iterable[PodObject]) -> dict[
         name = f"{component}-{node.name}"
         if name not in pods_by_name:
             unready[name] = [to_problem(f"Pod {SYSTEM_NAMESPACE}/{name} does not exist")]
-        elif problems := _check_ready_condition(f"Pod {name}", pods_by_name[name]):
+        elif problems := find_pod_problems(f"Pod {name}", pods_by_name[name]):
             unready[name] = problems
     return unready
 
@@ -216,8 +217,17 @@ def find_node_daemon_problems(pods: Iterable[PodObject]) -> list[Problem]:
         if get_labels(pod).get(NODE_DAEMON_LABEL) in NODE_DAEMONS and not is_terminating(pod):
             spec = pod.get("spec") or {}
             subject = f"Pod {get_name(pod)} on {spec.get('nodeName')}"
-            problems += _check_ready_condition(subject, pod)
+            problems += find_pod_problems(subject, pod)
     return problems
+
+
+def find_pod_problems(subject: str, pod: PodObject) -> list[Problem]:
+    """Return a message that starts with ``subject`` unless the Pod is Ready."""
+    reason = _explain_not_ready(pod)
+    if reason is None:
+        return []
+    # The condition only lists the unready containers.
+    return [to_problem(f"{subject} is not Ready: {explain_containers(pod) or reason}")]
 
 
 def count_replicas(deployment: JsonMapping) -> tuple[int, int]:
@@ -255,12 +265,6 @@ def _get_conditions(obj: NodeObject | PodObject) -> Sequence[Condition]:
     if not status:
         return ()
     return status.get("conditions") or ()
-
-
-def _check_ready_condition(subject: str, obj: NodeObject | PodObject) -> list[Problem]:
-    """Return a message that starts with ``subject`` unless the Ready condition is True."""
-    reason = _explain_not_ready(obj)
-    return [] if reason is None else [to_problem(f"{subject} is not Ready: {reason}")]
 
 
 def _explain_not_ready(obj: NodeObject | PodObject) -> str | None:

@@ -17,7 +17,6 @@ from metalk8s_expand.platform.kubernetes.client import Kube, read_if_allowed
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject, PodTemplate
 from metalk8s_expand.platform.problems import Problem, to_problem
-from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.context import RunContext
 
 log = logging.getLogger(__name__)
@@ -53,23 +52,11 @@ def _find_unready(kube: Kube, pods: Sequence[PodObject], now: float) -> list[Pro
     problems = []
     for pod, problem in unready:
         name = get_name(pod)
-        reasons = filter(None, [_explain_containers(pod), warnings.get(name)])
+        event = f"; {warnings[name]}" if warnings.get(name) else ""
         logs = Command(f"kubectl --namespace {SYSTEM_NAMESPACE} logs --all-containers {name}")
         advice = Hint("; to see its log, on the bootstrap node: ", logs)
-        problems.append(problem.extend(*(f"; {reason}" for reason in reasons), advice))
+        problems.append(problem.extend(event, advice))
     return problems
-
-
-def _explain_containers(pod: PodObject) -> str:
-    """Return why the first waiting container does not start. Unlike events, this never expires."""
-    status = pod.get("status") or {}
-    containers = [*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())]
-    for container in containers:
-        waiting = (container.get("state") or {}).get("waiting") or {}
-        if waiting.get("message"):
-            reason = f"{waiting.get('reason')}: {waiting['message']}"
-            return sanitize(reason, rejected_pods.MAX_REASON_LENGTH)
-    return ""
 
 
 def _find_missing(
