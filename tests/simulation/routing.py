@@ -1,5 +1,6 @@
 """The routes between the nodes' Pods: Calico's BGP mesh on MetalK8s, and flannel's otherwise."""
 
+import ipaddress
 import json
 
 # BIRD's default for "graceful restart wait".
@@ -20,6 +21,10 @@ class Routing:
         self.waiting = {}
         # Felix takes the routes from the API, so they need no session.
         self.felix_programs_routes = False
+        # The address and prefix length of a node on the workload plane, if it has its own.
+        self.interfaces = {}
+        # The nodes that get no IP-in-IP packets through, which only cross subnets.
+        self.without_tunnel = set()
 
     def start(self, machine, node):
         annotations = node["metadata"].setdefault("annotations", {})
@@ -27,7 +32,7 @@ class Routing:
             annotations[f"{FLANNEL}backend-type"] = "host-gw"
             annotations[f"{FLANNEL}public-ip"] = machine.address
         elif CALICO_ADDRESS not in annotations or self._machines.get(machine.name) is not machine:
-            annotations[CALICO_ADDRESS] = f"{machine.address}/24"
+            annotations[CALICO_ADDRESS] = self._get_interface(machine)
             annotations[TUNNEL_ADDRESS] = f"{_format_block_prefix(machine.address)}.1"
             if not self.felix_programs_routes:
                 self.waiting[machine.name] = self._cluster.clock.time + STARTUP_WAIT_S
@@ -46,6 +51,17 @@ class Routing:
         return finished
 
     def connects(self, name, peer):
+        """Return whether the Pods of two nodes reach each other."""
+        if not self._has_route(name, peer):
+            return False
+        interfaces = (self._get_interface(self._machines[each]) for each in (name, peer))
+        subnets = (ipaddress.ip_interface(each).network for each in interfaces)
+        return self.without_tunnel.isdisjoint((name, peer)) or len(set(subnets)) == 1
+
+    def _get_interface(self, machine):
+        return self.interfaces.get(machine.name, f"{machine.address}/24")
+
+    def _has_route(self, name, peer):
         return self._has_session(name, peer) and self.waiting.keys().isdisjoint((name, peer))
 
     def print_table(self, name):
@@ -55,10 +71,11 @@ class Routing:
             {"type": "blackhole", "dst": "10.233.255.0/26", "protocol": "bird"},
         ]
         for peer in self._list_peers(name):
-            if self.felix_programs_routes or self.connects(name, peer):
+            if self.felix_programs_routes or self._has_route(name, peer):
                 address = self._machines[peer].address
+                gateway = self._get_interface(self._machines[peer]).partition("/")[0]
                 block = f"{_format_block_prefix(address)}.0/26"
-                routes.append({"dst": block, "gateway": address, "dev": "eth0", "protocol": "bird"})
+                routes.append({"dst": block, "gateway": gateway, "dev": "eth0", "protocol": "bird"})
         return json.dumps(routes)
 
     def _list_peers(self, name):

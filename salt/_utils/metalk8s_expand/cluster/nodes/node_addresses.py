@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 from collections.abc import Iterable, Mapping
 
 from metalk8s_expand.cluster.nodes import roles
@@ -33,6 +34,15 @@ def list_host_addresses(node_obj: NodeObject) -> list[str]:
 def list_calico_addresses(node_obj: NodeObject) -> list[str]:
     interfaces = filter(None, map(get_annotations(node_obj).get, CALICO_ADDRESS_ANNOTATIONS))
     return [canonicalize(sanitize(each.partition("/")[0])) for each in interfaces]
+
+
+def get_calico_subnet(node_obj: NodeObject) -> str:
+    """Return the IPv4 subnet of the Node's host on the workload plane, or "" if it is unknown."""
+    interface = get_annotations(node_obj).get(CALICO_ADDRESS_ANNOTATIONS[0], "")
+    try:
+        return str(ipaddress.IPv4Interface(interface).network) if "/" in interface else ""
+    except ValueError:
+        return ""
 
 
 def get_internal_ip(node_obj: NodeObject) -> str:

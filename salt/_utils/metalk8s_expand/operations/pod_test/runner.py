@@ -10,18 +10,14 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections import deque
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property, partial
-from itertools import chain, islice
 
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.nodes import health
-from metalk8s_expand.cluster.nodes.cordon import awaits_pod_test, is_cordoned
-from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
-from metalk8s_expand.deployments.health import pod_network
+from metalk8s_expand.cluster.nodes.node_addresses import get_calico_subnet, get_internal_ip
 from metalk8s_expand.operations.pod_test import pods
+from metalk8s_expand.operations.pod_test.peers import Peers
 from metalk8s_expand.operations.pod_test.pods import PodPair, Stage
 from metalk8s_expand.operations.pod_test.routes import RouteCheck, RouteStatus, describe_missing
 from metalk8s_expand.platform.clock import NEXT_TURN, Clock, Task, Wait, retry_until
@@ -37,9 +33,7 @@ from metalk8s_expand.platform.errors import (
     UnreachableError,
 )
 from metalk8s_expand.platform.hints import Command, Hint, Text
-from metalk8s_expand.platform.kubernetes.metadata import get_name, get_taints
 from metalk8s_expand.platform.kubernetes.ports import KUBELET_PORT
-from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import join_host_port
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.output.progress import Progress
@@ -156,8 +150,8 @@ class PodTest:
             self._active_tests -= 1
         if result is None or is_node_at_fault(result):
             self._failed_controls = 0
-        if result is None and name not in self._peers:
-            self._peers.append(name)
+        if result is None:
+            self._peers.add(name)
         if result is None and not status.has_responded:
             return _build_inconclusive(name, [UNKNOWN_ROUTES], retry=True)
         return result
@@ -203,21 +197,19 @@ class PodTest:
             log.warning("cannot delete the test Pods: %s", error.summary)
 
     @cached_property
-    def _peers(self) -> deque[str]:
-        return deque(get_name(node) for node in self._kube.nodes() if _can_be_peer(node))
+    def _peers(self) -> Peers:
+        return Peers(self._kube.nodes(), self._suspect_peers)
 
     def start_new_round(self) -> None:
         """Make the next test list the Nodes again, and run even if controls have failed."""
         self._failed_controls = 0
         vars(self).pop("_peers", None)
 
-    def _choose_peers(self, name: str) -> list[str]:
-        """Return up to two other nodes. They take turns, because a node runs only so many Pods."""
-        trusted = (peer for peer in self._peers if peer not in self._suspect_peers)
-        suspect = (peer for peer in self._peers if peer in self._suspect_peers)
-        candidates = list(islice(chain(trusted, suspect), 3))
-        self._peers.rotate(-1)
-        return [peer for peer in candidates if peer != name][:2]
+    def _choose_peers(self, name: str) -> tuple[list[str], list[str]]:
+        if self._peers.has_subnets:
+            # The Nodes may have been listed before Calico started on this one.
+            self._peers.subnets[name] = get_calico_subnet(self._kube.node(name) or {})
+        return self._peers.choose(name)
 
     def _record_route_gaps(self, name: str, status: RouteStatus) -> None:
         if status.unchecked_reason:
@@ -239,7 +231,8 @@ class PodTest:
         if is_optional and self._failed_controls >= MAX_FAILED_CONTROLS:
             reason = "it was skipped, because it keeps failing between other nodes"
             return _build_inconclusive(name, [reason], retry=True)
-        peers = self._choose_peers(name)
+        remote, local = self._choose_peers(name)
+        peers = [*remote, *local][:2]
         if not peers:
             return DeployError(
                 "the Pod test needs a second node that is Ready and schedulable",
@@ -251,8 +244,14 @@ class PodTest:
                 ),
                 retry=True,
             )
-        rejection = yield from self._wait_for_admission(name)
-        return rejection or (yield from self._test_with_peers(name, peers))
+        if rejection := (yield from self._wait_for_admission(name)):
+            return rejection
+        if remote and len(local) > 1 and self._suspect_peers.intersection(peers):
+            # A control with a broken peer would hide a broken node.
+            error = yield from self._test_with_peers(name, local)
+            if error and is_node_at_fault(error):
+                return error
+        return (yield from self._test_with_peers(name, peers))
 
     def _wait_for_admission(self, name: str) -> NodeTest:
         """Set up the namespace. The test is inconclusive if the API does not accept a test Pod."""
@@ -313,7 +312,9 @@ class PodTest:
                     self._suspect_peers.update(_list_suspects(control))
                 if control.stage == best.stage == Stage.DNS:
                     self.blocked_by_dns.add(name)
-                return _judge(best, control, second.fails_external_check)
+                return _judge(
+                    best, control, second.fails_external_check, self._suggest_tunnel(best)
+                )
 
     def _judge_other_pair(self, pair: PodPair, best: PodPair, control: PodPair) -> NodeTest:
         """Account for the pair that got less far. One working peer says nothing about another."""
@@ -322,13 +323,25 @@ class PodTest:
             yield from self._watch([pair, control], STALL_TIMEOUT_S)
             if control.stage > pair.stage:
                 yield from self._watch([pair], GRACE_PERIOD_S)
+        tunnel_hint = self._suggest_tunnel(pair)
         if pair.stage == Stage.TRAFFIC and control.stage > Stage.TRAFFIC:
-            return _judge(pair, control, fails_external_check=False)
+            return _judge(pair, control, False, tunnel_hint)
+        if tunnel_hint and not self._peers.are_apart(best.node, best.peer):
+            # The pair that works needs no tunnel, and the control may fail for lack of one too.
+            self._suspect_peers.add(pair.peer)
+            return _build_inconclusive(pair.node, _describe_both(pair, control), False, tunnel_hint)
         if pair.stage == control.stage == Stage.TRAFFIC:
             self._record_unreachable_peers(pair.node, [pair.peer])
         elif pair.stage < best.stage:
             self._gaps[pair.node].append(Problem("pod-pair-untested", _describe(pair)))
         return None
+
+    def _suggest_tunnel(self, pair: PodPair) -> str:
+        """Return advice if the pair's traffic fails between two subnets, or else ""."""
+        if pair.stage != Stage.TRAFFIC or not self._peers.are_apart(pair.node, pair.peer):
+            return ""
+        ends = (f"{name} ({self._peers.subnets[name]})" for name in (pair.node, pair.peer))
+        return f"allow IP-in-IP (IP protocol 4) between {' and '.join(ends)}"
 
     def _locate_kubelet(self, name: str) -> str:
         address = get_internal_ip(self._kube.node(name) or {})
@@ -367,16 +380,6 @@ class PodTest:
             yield POLL_INTERVAL_S
 
 
-def _can_be_peer(node_obj: NodeObject) -> bool:
-    return not (
-        health.find_ready_problems(node_obj)
-        or pod_network.find_scheduling_problems(node_obj)
-        or is_cordoned(node_obj)
-        or awaits_pod_test(node_obj)
-        or any(taint.get("effect") == "NoExecute" for taint in get_taints(node_obj))
-    )
-
-
 def _list_suspects(control: PodPair) -> list[str]:
     """Return the nodes that may have caused a control to fail."""
     if control.stage == Stage.UNKNOWN:
@@ -384,7 +387,9 @@ def _list_suspects(control: PodPair) -> list[str]:
     return [control.node, control.peer] if control.stage == Stage.TRAFFIC else [control.node]
 
 
-def _judge(pair: PodPair, control: PodPair, fails_external_check: bool) -> DeployError | None:
+def _judge(
+    pair: PodPair, control: PodPair, fails_external_check: bool, tunnel_hint: str
+) -> DeployError | None:
     """Compare the node's most successful pair of Pods with the control."""
     name = pair.node
     if pair.stage == Stage.PASSED:
@@ -392,18 +397,21 @@ def _judge(pair: PodPair, control: PodPair, fails_external_check: bool) -> Deplo
     if pair.stage == Stage.UNKNOWN:
         return _build_inconclusive(name, [_describe(pair)], retry=True)
     if control.stage <= pair.stage:
-        reasons = [_describe(pair), f"the test also fails without this node: {_describe(control)}"]
-        advice = _suggest_policy() if control.stage >= Stage.TRAFFIC else None
-        return _build_inconclusive(name, reasons, retry=True, hint=advice)
+        advice = None
+        if control.stage >= Stage.TRAFFIC:
+            advice = "; ".join(filter(None, [tunnel_hint, _suggest_policy()]))
+        return _build_inconclusive(name, _describe_both(pair, control), retry=True, hint=advice)
     if pair.stage == Stage.TRAFFIC and control.node == control.peer and not fails_external_check:
         reasons = [_describe(pair), "there is no third node to show which of them is at fault"]
-        return _build_inconclusive(name, reasons, retry=True)
+        return _build_inconclusive(name, reasons, retry=True, hint=tunnel_hint or None)
 
     problems = [f"{_describe(pair)}, although that works on {_name_nodes(control)}"]
     list_pods = Command(
         f"kubectl get pods --namespace=kube-system --field-selector=spec.nodeName={name}"
     )
-    hint = Hint(NETWORK_HINT, list_pods)
+    hint = Hint(
+        f"{tunnel_hint}; if that is allowed, " if tunnel_hint else "", NETWORK_HINT, list_pods
+    )
     if pair.stage == Stage.START:
         failure = pair.read_start_failure()
         if failure is None:
@@ -441,6 +449,10 @@ def _name_nodes(pair: PodPair) -> str:
 def _describe(pair: PodPair) -> str:
     symptom = SYMPTOMS[pair.stage].format(node=pair.node, peer=pair.peer, nodes=_name_nodes(pair))
     return "; ".join(pair.obstacles.values()) or symptom
+
+
+def _describe_both(pair: PodPair, control: PodPair) -> list[str]:
+    return [_describe(pair), f"the test also fails without this node: {_describe(control)}"]
 
 
 def _build_inconclusive(
