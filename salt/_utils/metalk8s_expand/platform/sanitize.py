@@ -18,6 +18,7 @@ _ESCAPED_CATEGORIES = ("Cc", "Cf", "Zl", "Zp", "Cs")
 # A text is shortened between words, unless a word is unusually long.
 _PARTIAL_LAST_WORD = re.compile(r" \S{0,60}\Z")
 _PARTIAL_FIRST_WORD = re.compile(r"\A\S{0,60} ")
+_ERROR_NUMBER = re.compile(r"\[Errno -?[0-9]+\] ")
 
 
 def escape_control_chars(value: object) -> str:
@@ -57,6 +58,11 @@ def sanitize(value: object, max_length: int = MAX_TEXT_LENGTH) -> str:
         tail = _PARTIAL_FIRST_WORD.sub("", text[-half - 1 :])[-half:]
         text = f"{head} [{len(text) - len(head) - len(tail)} characters left out] {tail}"
     return escape_control_chars(text)
+
+
+def quote_error(error: object) -> str:
+    """Sanitize an exception's text, without the number that Python puts before an OS's message."""
+    return sanitize(_ERROR_NUMBER.sub("", str(error)))
 
 
 def sanitize_json(value: Any, depth: int = MAX_DEPTH) -> Any:

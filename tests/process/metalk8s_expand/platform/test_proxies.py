@@ -106,7 +106,7 @@ def ask_ssh(base: Path, port: int) -> None:
 def ask_own_api_server(base: Path, port: int) -> None:
     [problem] = find_api_server_problems(CLOSED, certifi.where())
     assert "does not respond" in problem.text
-    assert "refused" in problem.text
+    assert problem.text.endswith("respond: Connection refused")
     raise UnreachableError(problem)
 
 

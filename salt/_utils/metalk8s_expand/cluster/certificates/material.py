@@ -15,6 +15,7 @@ from metalk8s_expand.cluster.certificates.entries import (
     ServedCertificate,
 )
 from metalk8s_expand.cluster.certificates.x509 import Certificate
+from metalk8s_expand.platform.sanitize import quote_error
 
 # A minion without the library returns its material under this key, instead of entries.
 RESPONSE_KEY = "public_material"
@@ -141,7 +142,7 @@ def _parse_field(reading: Mapping[str, Any], name: str) -> list[Certificate]:
 def _interpret_port(reading: Mapping[str, Any]) -> ServedCertificate:
     port = reading["port"]
     if "error" in reading:
-        return {"port": port, "error": reading["error"]}
+        return {"port": port, "error": quote_error(reading["error"])}
     try:
         certificate = _parse_lines(reading["certificate"])
     except ValueError as error:

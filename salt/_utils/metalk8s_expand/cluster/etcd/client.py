@@ -29,6 +29,7 @@ from metalk8s_expand.cluster.etcd.members import (
 from metalk8s_expand.cluster.etcd.responses import MemberList, Response, quote
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, UnreachableError
 from metalk8s_expand.platform.hints import Command, Hint, Text
+from metalk8s_expand.platform.sanitize import quote_error
 
 __all__ = ["Credentials", "Etcd", "MemberList"]
 
@@ -316,7 +317,7 @@ class Etcd:
             elapsed = time.monotonic() - started
             log.debug("etcd: POST %s%s failed in %.3f s: %s", quote(url), path, elapsed, quote(exc))
             raise UnreachableError(
-                f"etcd at {url} does not answer: {exc}",
+                f"etcd at {url} does not answer: {quote_error(exc)}",
                 code="etcd-unreachable",
                 cause=self._find_cause(exc),
             ) from exc

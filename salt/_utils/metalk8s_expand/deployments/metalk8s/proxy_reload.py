@@ -13,6 +13,7 @@ from metalk8s_expand.deployments.metalk8s.proxies import Proxies
 from metalk8s_expand.deployments.metalk8s.proxy_restart import Restarts
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.remote import nginx_proxy
+from metalk8s_expand.platform.sanitize import quote_error
 from metalk8s_expand.runs.operation import Operation
 
 RELOAD_FUNCTION = "metalk8s_expand_host.reload_nginx_proxy"
@@ -143,7 +144,7 @@ class _Reloads:
         """Keep the cause of a reload that did not succeed. Return the outcome."""
         cause: object
         if isinstance(job_return, Mapping):
-            outcome, cause = str(job_return.get("outcome")), str(job_return.get("cause"))
+            outcome, cause = str(job_return.get("outcome")), quote_error(job_return.get("cause"))
         elif job_return is not None and was_synced:
             outcome, cause = nginx_proxy.NEEDS_RESTART, job_return
         else:

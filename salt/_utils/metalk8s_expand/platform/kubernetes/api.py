@@ -24,7 +24,7 @@ from metalk8s_expand.platform.kubernetes.credentials import Credentials
 from metalk8s_expand.platform.kubernetes.diagnosis import ApiDiagnoser, Diagnosis
 from metalk8s_expand.platform.kubernetes.metadata import FIELD_MANAGER
 from metalk8s_expand.platform.kubernetes.repairs import Repairs
-from metalk8s_expand.platform.sanitize import sanitize
+from metalk8s_expand.platform.sanitize import quote_error, sanitize
 
 log = logging.getLogger(__name__)
 
@@ -326,7 +326,7 @@ class KubeApi:
         problem = self._diagnoser.diagnose_connection(reason, has_proxy=bool(proxy))
         outcome = (
             f"the Kubernetes API at {self.url}{source}{through} did not respond to"
-            f" {method} {path}: {_URLLIB3_PREFIX.sub('', str(reason))}"
+            f" {method} {path}: {quote_error(_URLLIB3_PREFIX.sub('', str(reason)))}"
         )
         return UnreachableError(
             _format_failure(outcome, problem),

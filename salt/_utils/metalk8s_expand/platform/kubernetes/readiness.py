@@ -14,6 +14,7 @@ from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.ports import API_PORT, KUBELET_PORT
 from metalk8s_expand.platform.parsing.addresses import join_host_port, parse_address
 from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.sanitize import quote_error
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +52,7 @@ def find_api_server_problems(address: str, authority: str) -> list[Problem]:
         finally:
             connection.close()
     except (OSError, http.client.HTTPException) as exc:
-        return [to_problem(f"the API server at {endpoint} does not respond: {exc}")]
+        return [to_problem(f"the API server at {endpoint} does not respond: {quote_error(exc)}")]
     if status != 200:
         return [to_problem(f"the API server at {endpoint} is not ready, /readyz returned {status}")]
     return []

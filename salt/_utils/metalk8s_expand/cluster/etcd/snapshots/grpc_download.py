@@ -20,7 +20,7 @@ from metalk8s_expand.cluster.etcd.snapshots.grpc_stream import ProtocolError, re
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.parsing import protobuf
-from metalk8s_expand.platform.sanitize import escape_control_chars
+from metalk8s_expand.platform.sanitize import escape_control_chars, quote_error
 
 log = logging.getLogger(__name__)
 
@@ -50,7 +50,8 @@ def download(etcd: Etcd, url: str, timeout: float, clock: Clock) -> Iterator[byt
             yield from _extract_blobs(messages)
     except (OSError, ProtocolError) as exc:
         raise UnreachableError(
-            f"the gRPC snapshot of etcd at {url} failed: {exc}", code="snapshot-interrupted"
+            f"the gRPC snapshot of etcd at {url} failed: {quote_error(exc)}",
+            code="snapshot-interrupted",
         ) from exc
 
 

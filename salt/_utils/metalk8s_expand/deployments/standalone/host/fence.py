@@ -124,8 +124,8 @@ def lock_parent_directory(path: Path) -> Iterator[None]:
     def try_lock() -> bool | Pending:
         try:
             fcntl.flock(directory_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError as error:
-            return Pending((to_problem(str(error)),))
+        except BlockingIOError:
+            return Pending((to_problem("it still holds the lock"),))
         return True
 
     wait = Wait(

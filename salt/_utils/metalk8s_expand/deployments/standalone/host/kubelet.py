@@ -25,7 +25,7 @@ from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import join_host_port
 from metalk8s_expand.platform.problems import Problem, describe_node, to_problem
 from metalk8s_expand.platform.remote import reset_host
-from metalk8s_expand.platform.sanitize import sanitize
+from metalk8s_expand.platform.sanitize import quote_error, sanitize
 
 log = logging.getLogger(__name__)
 
@@ -65,7 +65,7 @@ def read_local_node(
         node_obj = json.loads(body)
     except (OSError, ValueError, http.client.HTTPException) as error:
         raise UnreachableError(
-            f"the API at {endpoint} does not respond: {error}", code="api-unreachable"
+            f"the API at {endpoint} does not respond: {quote_error(error)}", code="api-unreachable"
         ) from error
     if response.status == 404:
         return None
