@@ -184,7 +184,7 @@ def test_unschedulable_ready_node_is_a_failure(make: Make, kind: str) -> None:
     report = call.expand("w-1")
     assert report["retcode"] == 8
     assert problem in report["nodes"][0]["error"]["text"]
-    assert problem in call.health("w-1")["error"]["problems"]
+    assert any(each.startswith(problem) for each in call.health("w-1")["error"]["problems"])
 
 
 def test_unchanged_but_unschedulable_node_is_a_failure(make: Make) -> None:

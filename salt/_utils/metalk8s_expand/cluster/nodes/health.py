@@ -52,8 +52,17 @@ METALK8S_NODE_DAEMONS = ("apiserver-proxy", "calico-node")
 NODE_DAEMONS = (*METALK8S_NODE_DAEMONS, "flannel")
 NETWORK_DAEMONS = ("calico-node", "flannel")
 NODE_DAEMON_SELECTOR = f"{NODE_DAEMON_LABEL} in ({','.join(NODE_DAEMONS)})"
+# What ends each condition that the kubelet sets when its host runs short. These come before other
+# problems, because the kubelet then evicts and rejects Pods.
+PRESSURE_ADVICE: Mapping[str, Text] = {
+    "DiskPressure": Hint(
+        "free space or inodes on the node: ",
+        Command("df --output=target,pcent,ipcent /var/lib/kubelet /var/lib/containerd"),
+    ),
+    "PIDPressure": "stop the program that uses up the node's process IDs, or raise kernel.pid_max",
+}
 # A Node with one of these conditions stays Ready, but no new Pods are scheduled on it.
-BLOCKING_CONDITIONS = ("DiskPressure", "PIDPressure", "NetworkUnavailable")
+BLOCKING_CONDITIONS = {**PRESSURE_ADVICE, "NetworkUnavailable": "repair the node's network Pod"}
 MAX_TESTED_NAMES = 20
 
 
@@ -117,15 +126,23 @@ def find_ready_problems(node_obj: NodeObject | PodObject) -> list[Problem]:
     return [describe_node("node-not-ready", get_name(node_obj), f"is not Ready: {reason}")]
 
 
-def find_blocking_conditions(node_obj: NodeObject) -> list[Problem]:
-    """Check for conditions that keep new Pods off the Node."""
+def find_blocking_conditions(
+    node_obj: NodeObject, advice: Mapping[str, Text] = BLOCKING_CONDITIONS
+) -> list[Problem]:
+    """Check for the conditions in ``advice``, which keep new Pods off the Node."""
     problems = []
     for condition in _get_conditions(node_obj):
-        if condition.get("type") in BLOCKING_CONDITIONS and condition.get("status") == "True":
+        kind = condition.get("type", "")
+        if kind in advice and condition.get("status") == "True":
             reason = sanitize(condition.get("message") or "no reason given")
-            message = f"has {condition['type']} and takes no Pods: {reason}"
+            message = Hint(f"has {kind} and takes no Pods: {reason}; ", advice[kind])
             problems.append(describe_node("node-rejects-pods", get_name(node_obj), message))
     return problems
+
+
+def find_pressure(node_obj: NodeObject) -> list[Problem]:
+    """Check whether the Node's kubelet reports a shortage that keeps new Pods off it."""
+    return find_blocking_conditions(node_obj, PRESSURE_ADVICE)
 
 
 def find_cordon_problems(

@@ -48,6 +48,8 @@ COREDNS = "coredns"
 LOG_LOCATION = Hint(
     Command("journalctl --unit kubelet"), ", --unit containerd and /var/log/pods on the node"
 )
+# The problem itself has the advice for its condition.
+CONDITION_HINT = Hint("clear the Node's condition as described, then run the same command again")
 API_SERVER_CODE = "api-server-not-ready"
 KUBELET_CODES = ("node-not-ready", "kubelet-lease-missing", "kubelet-lease-stale")
 
@@ -82,9 +84,11 @@ def find_node_problems(
     if observed is None:
         problems += find_node_daemon_problems(cluster, [node.name])
     problems += _find_component_problems(cluster, node, members, restarting_components)
-    if observed is None and node_obj and not problems:
-        problems = find_kubelet_problems([node_obj])[node.name]
-    return problems
+    if observed or node_obj is None:
+        return problems
+    if problems:
+        return health.find_pressure(node_obj) + problems
+    return find_kubelet_problems([node_obj])[node.name]
 
 
 def find_local_problems(
@@ -97,7 +101,8 @@ def find_local_problems(
     ``members`` is None.
     """
     problems = health.find_ready_problems(node_obj)
-    return problems + _find_component_problems(cluster, node, members, check_cluster_id=False)
+    problems += _find_component_problems(cluster, node, members, check_cluster_id=False)
+    return health.find_pressure(node_obj) + problems if problems else []
 
 
 def find_kubelet_problems(nodes: Iterable[NodeObject]) -> dict[str, list[Problem]]:
@@ -383,11 +388,7 @@ def choose_hint(name: str, problems: Iterable[Problem]) -> Hint | None:
         if problem.code == "kubelet-unreachable":
             return Hint(f"allow TCP 10250 from the control-plane nodes to {name}")
         if problem.code == "node-rejects-pods":
-            return Hint(
-                f"relieve the pressure or fix the network on {name}; for details, run on the"
-                " bootstrap node: ",
-                Command(f"kubectl describe node {name}"),
-            )
+            return CONDITION_HINT
     return None
 
 

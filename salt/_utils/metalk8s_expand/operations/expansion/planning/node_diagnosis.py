@@ -179,6 +179,9 @@ def _add_host_diagnosis(
     problems = condition.problems
     if host.connection_error:
         problems += (to_problem(f"its host is unreachable over SSH: {host.connection_error}"),)
+    elif problems[0].code == "node-rejects-pods":
+        # A new deployment would not help.
+        return replace(condition, hint=verification.CONDITION_HINT)
     return replace(condition, problems=problems, hint=format_repair_hint(node, host, members))
 
 

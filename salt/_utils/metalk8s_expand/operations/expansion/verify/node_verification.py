@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from functools import partial
 
-from metalk8s_expand.cluster.nodes import termination
+from metalk8s_expand.cluster.nodes import health, termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import pod_network, verification
 from metalk8s_expand.operations.expansion import cordons
@@ -147,7 +147,11 @@ def _wait_for_pod_network(
         if reasons := bgp.explain_wait():
             return reasons
         if node_obj is None or not pod_network.has_network_condition(node_obj):
-            return [pod_network.describe_missing_report(node.name)]
+            # The detector runs in a Pod, which such a node does not start.
+            causes = node_obj and health.find_pressure(node_obj) + health.find_ready_problems(
+                node_obj
+            )
+            return [*(causes or ()), pod_network.describe_missing_report(node.name)]
         return pod_network.find_problems(node_obj)
 
     def explain(problems: Sequence[Problem]) -> Sequence[Problem]:
