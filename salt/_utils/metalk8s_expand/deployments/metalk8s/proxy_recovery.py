@@ -14,12 +14,12 @@ from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.heartbeats import HeartbeatWatch, watch_kubelet
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
-from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeadlineError, InvalidField
 from metalk8s_expand.platform.hints import Hint, build_command, join_hints
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
 from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
+from metalk8s_expand.runs.output.wait_notice import describe_problems
 
 # How long a Pod's status can be outdated once the proxy is back. A leader may still give up 2 s
 # later, and the kubelet retries a failed status update every 10 s.
@@ -51,8 +51,8 @@ def wait_for_nodes(
             pending[name] = _find_problems(kube, name, kubelets[name], ignored_pods[name])
             if not pending[name]:
                 del pending[name]
-        if pending:
-            report_wait(f"waiting for {format_first_names(list(pending))} to recover")
+        if problems := [each for found in pending.values() for each in found or ()]:
+            report_wait(describe_problems(problems))
         return [to_problem(f"{name} has not recovered") for name in pending]
 
     wait = Wait("the nodes to recover", READY_TIMEOUT_S, POLL_INTERVAL_S)

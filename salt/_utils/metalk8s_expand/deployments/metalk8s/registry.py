@@ -18,12 +18,13 @@ from metalk8s_expand.platform.documentation import locate_document
 from metalk8s_expand.platform.hints import Command, Hint, chain_commands
 from metalk8s_expand.platform.kubernetes.client import Kube, read_if_allowed
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name, get_uid
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import Operation
 from metalk8s_expand.runs.output.step_messages import NOTHING_TO_DO
+from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.reports import current_notes
 from metalk8s_expand.runs.steps import StepName
 
@@ -31,6 +32,7 @@ ARCHIVES = "/apis/metalk8s.scality.com/v1alpha1/nodesolutionarchives"
 AGENT_APP_NAME = "metalk8s-registry-node-agent"
 ROLE_LABEL = roles.format_label_key(roles.REGISTRY)
 POLL_INTERVAL_S = 2.0
+NO_AGENT = "the registry operator runs no agent on the node"
 
 
 def list_archives(kube: Kube) -> dict[str, list[str]] | None:
@@ -128,10 +130,18 @@ def _wait_for_agent(
         if remaining is None:
             # RBAC forbids listing the archives, so watch the agent's Pod instead. The registry
             # operator deletes it once the archives are gone.
-            return [to_problem(f"Pod {pod} still runs") for pod in _list_agents(kube, name)]
-        return [to_problem(f"NodeSolutionArchive {archive} still exists") for archive in remaining]
+            agents = _list_agents(kube, name)
+            running = [to_problem(f"Pod {get_name(pod)} still runs") for pod in agents]
+            return _find_unready_agents(agents) or running
+        if not remaining:
+            return []
+        agents = _list_agents(kube, name)
+        causes = _find_unready_agents(agents) if agents else [to_problem(NO_AGENT)]
+        return causes + [
+            to_problem(f"NodeSolutionArchive {each} still exists") for each in remaining
+        ]
 
-    hint = Hint("check the registry operator and the node's agent, then run the same command again")
+    hint = Hint("get the node's registry agent working, then run the same command again")
     if archives:
         hint = Hint(
             hint,
@@ -149,15 +159,18 @@ def _wait_for_agent(
     )
     message = "waiting for the registry agent to release its archives"
     run.progress(name, StepName.LEAVE_REGISTRY, message)
-    yield from poll_problems(wait, find_remaining, run.clock)
+    notice = WaitNotice(run.progress, run.clock, name, StepName.LEAVE_REGISTRY)
+    yield from poll_problems(wait, notice.watch(find_remaining), run.clock)
 
 
-def _list_agents(kube: Kube, node: str) -> list[str]:
-    pods = kube.list_all("/api/v1/pods", {"fieldSelector": f"spec.nodeName={node}"})
+def _list_agents(kube: Kube, node: str) -> list[PodObject]:
+    pods = kube.list_cached_pods(node)
+    return [pod for pod in pods if get_labels(pod).get("app.kubernetes.io/name") == AGENT_APP_NAME]
+
+
+def _find_unready_agents(agents: Sequence[PodObject]) -> list[Problem]:
     return [
-        get_name(pod)
-        for pod in pods
-        if get_labels(pod).get("app.kubernetes.io/name") == AGENT_APP_NAME
+        each for pod in agents for each in health.find_pod_problems(f"Pod {get_name(pod)}", pod)
     ]
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -40,6 +40,7 @@ MAX_CACHE_AGE_S = 15.0
 # Besides the tested node and any one peer, this leaves at least two.
 MAX_CONTROLS = 4
 MISSING_CODE = "pod-route-missing"
+UNKNOWN_ROUTES = "its routes are unknown, because its minion does not respond"
 
 
 @dataclass(frozen=True)
@@ -72,7 +73,7 @@ class RouteCheck:
         # other, which the later one checks.
         self._passed: set[str] = set()
 
-    def check(self, name: str) -> Task[RouteStatus]:
+    def check(self, name: str, report_wait: Callable[[str], None]) -> Task[RouteStatus]:
         """Wait until no route is missing. On timeout, return the status with the missing ones."""
         deadline = self._clock.monotonic() + ROUTE_TIMEOUT_S
         status = RouteStatus(has_responded=False)
@@ -84,8 +85,10 @@ class RouteCheck:
                 status = latest
                 if not status.missing or self._clock.monotonic() >= deadline:
                     break
+                report_wait(describe_missing(name, status.missing).text)
             else:
                 missed_reads += 1
+                report_wait(UNKNOWN_ROUTES)
             yield POLL_INTERVAL_S
         if status.reaches_any_peer and not status.missing:
             self._passed.add(name)

@@ -19,7 +19,12 @@ from metalk8s_expand.cluster.nodes.node_addresses import get_calico_subnet, get_
 from metalk8s_expand.operations.pod_test import pods
 from metalk8s_expand.operations.pod_test.peers import Peers
 from metalk8s_expand.operations.pod_test.pods import PodPair, Stage
-from metalk8s_expand.operations.pod_test.routes import RouteCheck, RouteStatus, describe_missing
+from metalk8s_expand.operations.pod_test.routes import (
+    UNKNOWN_ROUTES,
+    RouteCheck,
+    RouteStatus,
+    describe_missing,
+)
 from metalk8s_expand.platform.clock import NEXT_TURN, Clock, Task, Wait, retry_until
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.documentation import locate_document
@@ -37,6 +42,7 @@ from metalk8s_expand.platform.kubernetes.ports import KUBELET_PORT
 from metalk8s_expand.platform.parsing.addresses import join_host_port
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.output.progress import Progress
+from metalk8s_expand.runs.output.wait_notice import describe_problems
 from metalk8s_expand.runs.scheduler import run_tasks
 
 log = logging.getLogger(__name__)
@@ -47,6 +53,8 @@ STALL_TIMEOUT_S = 30.0
 # How long Pods may take to start on a busy host, unless their kubelet reports a failure.
 START_TIMEOUT_S = 120.0
 EVENT_POLL_INTERVAL_S = 5.0
+# A healthy pair has passed by then, so its progress shows no symptom.
+EXPLAIN_AFTER_S = 10.0
 # How much longer the node gets after the control has passed. The cluster may only just have
 # recovered, and CoreDNS caches a negative response for 30 seconds.
 GRACE_PERIOD_S = 45.0
@@ -64,7 +72,6 @@ SYMPTOMS = {
     Stage.TRAFFIC: "Pods on {nodes} do not reliably reach each other through Services",
     Stage.DNS: "a Pod on {node} does not reliably resolve the name of a Service",
 }
-UNKNOWN_ROUTES = "its routes are unknown, because its minion does not respond"
 MINION_HINT = "start its minion or reduce the load on its host, then run the same command again"
 START_HINT = "repair the node's container runtime or network Pod, then run the same command again"
 NETWORK_HINT = (
@@ -114,6 +121,7 @@ class PodTest:
         self.blocked_by_dns: set[str] = set()
         # What each node's latest test could not show, through no fault of that node.
         self._gaps: dict[str, list[Problem]] = {}
+        self._wait_reasons: dict[str, str] = {}
 
     def test_nodes(
         self, names: Sequence[str], clock: Clock, optional: Container[str] = ()
@@ -133,7 +141,8 @@ class PodTest:
         self._gaps[name] = []
         self.blocked_by_dns.discard(name)
         try:
-            status = yield from self.routes.check(name)
+            status = yield from self.routes.check(name, partial(self._set_wait_reason, name))
+            self._wait_reasons.pop(name, None)
             if status.missing:
                 problem = describe_missing(name, status.missing)
                 return _build_failure(name, [problem], self.routes.build_hint(name))
@@ -155,6 +164,13 @@ class PodTest:
         if result is None and not status.has_responded:
             return _build_inconclusive(name, [UNKNOWN_ROUTES], retry=True)
         return result
+
+    def describe_wait(self, name: str) -> str:
+        """Say what the node's running test is waiting for. This makes no request."""
+        return self._wait_reasons.get(name, "waiting for the test Pods")
+
+    def _set_wait_reason(self, name: str, reason: str) -> None:
+        self._wait_reasons[name] = describe_problems([to_problem(reason)])
 
     def describe_pass(self, name: str) -> str:
         return "Pod test passed in part" if self._gaps[name] else "Pod test passed"
@@ -362,6 +378,8 @@ class PodTest:
         """Poll until a pair passes, none can run, or none makes progress for ``timeout``."""
         best_progress = -1
         deadline = 0.0
+        first = pairs[0]
+        explained_stage = None
         while True:
             now = self._clock.monotonic()
             for pair in pairs:
@@ -372,6 +390,13 @@ class PodTest:
                 deadline = now + timeout
             if Stage.PASSED in stages or all(pair.obstacles for pair in pairs):
                 return
+            if now >= first.created_at + EXPLAIN_AFTER_S and first.stage != explained_stage:
+                explained_stage = first.stage
+                has_started = first.stage > Stage.START
+                failure = None if has_started or first.obstacles else first.read_start_failure()
+                self._set_wait_reason(
+                    first.node, ": ".join(filter(None, [_describe(first), failure]))
+                )
             if now >= deadline:
                 recent = [pair for pair in pairs if now < pair.created_at + START_TIMEOUT_S]
                 if not any(pair.is_starting() for pair in recent):

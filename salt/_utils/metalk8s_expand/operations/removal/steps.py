@@ -36,6 +36,7 @@ from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.metadata import get_uid
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.output.step_messages import NOTHING_TO_DO
+from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.plans import UPDATE_PROXIES
 from metalk8s_expand.runs.steps import StepName
 
@@ -207,7 +208,9 @@ def _wait_for_deletion(removal: Removal, uid: str) -> Task[None]:
         ),
         code="node-terminating",
     )
-    yield from poll_problems(wait, find_problems, removal.run.clock)
+    run = removal.run
+    notice = WaitNotice(run.progress, run.clock, name, StepName.NODE)
+    yield from poll_problems(wait, notice.watch(find_problems), run.clock)
 
 
 def _change_host(removal: Removal, mode: str) -> Task[str]:

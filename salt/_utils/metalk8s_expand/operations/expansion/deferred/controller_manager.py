@@ -13,6 +13,7 @@ from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_name
 from metalk8s_expand.platform.kubernetes.types import PodObject
 from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.runs.output.wait_notice import WaitNotice
 
 CONTROLLER_MANAGER = "kube-controller-manager"
 # The kubelet waits up to five minutes before it restarts a crash-looping container.
@@ -22,7 +23,7 @@ KILL_TIMEOUT_S = 15.0
 
 
 def restart_all(
-    cluster: ClusterContext, clock: Clock, before_restart: Callable[[str], None]
+    cluster: ClusterContext, clock: Clock, before_restart: Callable[[str], None], notice: WaitNotice
 ) -> Task[None]:
     """Restart the running controller managers one at a time; yield while waiting for one.
 
@@ -31,7 +32,7 @@ def restart_all(
     not restarted.
     """
     for master in map(get_name, cluster.kube.nodes(roles.format_label_key(roles.MASTER))):
-        restart_count = _count_restarts_if_ready(cluster.kube, master)
+        restart_count = _count_restarts_if_ready(_read_pod(cluster.kube, master))
         if restart_count is None:
             continue
         before_restart(master)
@@ -44,15 +45,20 @@ def restart_all(
                 code="controller-manager-restart-failed",
                 hint=Hint(f"on {master}, run: ", Command(f"pkill --full {CONTROLLER_MANAGER}")),
             )
-        yield from _wait_for_restart(cluster.kube, master, restart_count, clock)
+        yield from _wait_for_restart(cluster.kube, master, restart_count, clock, notice)
 
 
-def _wait_for_restart(kube: Kube, master: str, restart_count: int, clock: Clock) -> Task[None]:
+def _wait_for_restart(
+    kube: Kube, master: str, restart_count: int, clock: Clock, notice: WaitNotice
+) -> Task[None]:
     pod = f"{CONTROLLER_MANAGER}-{master}"
 
     def find_problems() -> list[Problem]:
-        has_restarted = _count_restarts_if_ready(kube, master) not in (None, restart_count)
-        return [] if has_restarted else [to_problem(f"Pod {pod} is not Ready after its restart")]
+        pod_obj = _read_pod(kube, master)
+        if _count_restarts_if_ready(pod_obj) not in (None, restart_count):
+            return []
+        problems = health.find_pod_problems(f"Pod {pod}", pod_obj)
+        return problems or [to_problem(f"the kubelet has not reported a restart of Pod {pod}")]
 
     hint = Hint(
         "find the cause on the bootstrap node: ",
@@ -66,12 +72,15 @@ def _wait_for_restart(kube: Kube, master: str, restart_count: int, clock: Clock)
         error=DeployError,
         code="controller-manager-restart-failed",
     )
-    yield from poll_problems(wait, find_problems, clock)
+    yield from poll_problems(wait, notice.watch(find_problems), clock)
 
 
-def _count_restarts_if_ready(kube: Kube, master: str) -> int | None:
-    """Return the restart count of a master's controller manager, or None unless it is Ready."""
-    pod: PodObject = kube.pod(SYSTEM_NAMESPACE, f"{CONTROLLER_MANAGER}-{master}") or {}
+def _read_pod(kube: Kube, master: str) -> PodObject:
+    return kube.pod(SYSTEM_NAMESPACE, f"{CONTROLLER_MANAGER}-{master}") or {}
+
+
+def _count_restarts_if_ready(pod: PodObject) -> int | None:
+    """Return the restart count of a controller manager, or None unless it is Ready."""
     containers = (pod.get("status") or {}).get("containerStatuses") or ()
     if not containers or health.find_ready_problems(pod):
         return None

@@ -245,8 +245,9 @@ class DeferredWorkRunner:
 
         self._has_started_restart = True
         self._is_restarting = True
+        notice = WaitNotice(run.progress, run.clock, name, StepName.VERIFY)
         try:
-            yield from controller_manager.restart_all(run.cluster, run.clock, announce)
+            yield from controller_manager.restart_all(run.cluster, run.clock, announce, notice)
         finally:
             self._is_restarting = False
         if masters:

@@ -11,6 +11,7 @@ from contextlib import suppress
 
 from metalk8s_expand.cluster.hosts import minion_key
 from metalk8s_expand.cluster.nodes import health
+from metalk8s_expand.cluster.nodes.pod_status import explain_containers
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.traits import Traits
 from metalk8s_expand.operations.expansion.deploy import failure_hints
@@ -77,14 +78,23 @@ def _find_unready_services(kube: Kube, traits: Traits) -> list[Problem]:
             continue
         if slices and not any(health.list_ready_addresses({"items": slices})):
             message = Hint(
-                f"the {service} Pod is not Ready, and the states need its endpoint; to see why, on"
-                " the bootstrap node: ",
+                f"the {service} Pod is not Ready{_explain_service(kube, service)}, and the states"
+                " need its endpoint; for details, on the bootstrap node: ",
                 Command(
                     f"kubectl describe pods --namespace={SYSTEM_NAMESPACE} --selector=app={service}"
                 ),
             )
             problems.append(Problem("service-not-ready", message))
     return problems
+
+
+def _explain_service(kube: Kube, service: str) -> str:
+    """Return the state of the Service's unready container in parentheses, or ""."""
+    with suppress(UnreachableError):
+        for pod in kube.pods(SYSTEM_NAMESPACE, {"labelSelector": f"app={service}"}):
+            if reason := explain_containers(pod):
+                return f" ({reason})"
+    return ""
 
 
 def recover(

@@ -24,6 +24,8 @@ from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeadlineError, DeployError, ExpandError, StoppedError
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.salt.states.orchestration_result import truncate_failures
+from metalk8s_expand.platform.sanitize import sanitize
+from metalk8s_expand.runs.output.wait_notice import MAX_PROBLEM_LENGTH
 from metalk8s_expand.runs.reports.phases import PhaseName
 
 log = logging.getLogger(__name__)
@@ -103,7 +105,8 @@ def _confirm_pod_network(expansion: Expansion) -> ExpandError | None:
         if not has_announced_wait:
             has_announced_wait = True
             names = format_first_names(list(network.problems))
-            message = f"waiting for {names} to reach the Pods of the other nodes"
+            cause = sanitize(problems[0], MAX_PROBLEM_LENGTH)
+            message = f"waiting for {names} to reach the Pods of the other nodes: {cause}"
             run.progress("", PROGRESS_LABEL, message)
         return Pending(problems)
 

@@ -73,7 +73,7 @@ def verify_pods(
     """Test a deployed node. If it is at fault, cordon it and raise DeployError."""
     if expansion.options.probe is not False:
         for pause in _record_result(expansion, name, early):
-            notice.update("waiting for the test Pods")
+            notice.update(expansion.pod_test.describe_wait(name))
             yield pause
     error = expansion.pod_test_results.get(name)
     if error and _must_hold(expansion, name, error) and not _may_restore_dns(expansion, name):
