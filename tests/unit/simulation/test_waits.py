@@ -182,3 +182,16 @@ def test_recovery_from_a_proxy_restart_names_the_pod(cluster, capsys):
     assert any(CRASH in note for note in report["notes"])
     lines = capsys.readouterr().err.splitlines()
     assert CRASH in next(line for line in lines if "proxies" in line and "so far)" in line)
+
+
+def test_wait_after_the_canary_names_the_condition(cluster, capsys):
+    cluster.monitor_pod_network()
+    cluster.declare("w-2", "w-3", "w-4", "w-5", "w-6")
+    cluster.when(
+        lambda: cluster.deployments, lambda: cluster.controllers.report_pod_network("w-1", "True")
+    )
+
+    cluster.expand()
+
+    lines = capsys.readouterr().err.splitlines()
+    assert "=True" in next(line for line in lines if "waiting for w-1" in line)
