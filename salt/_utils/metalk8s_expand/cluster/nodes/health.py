@@ -16,6 +16,7 @@ from metalk8s_expand.cluster.nodes.cordon import (
     is_cordoned,
     is_cordoned_by_deployment,
 )
+from metalk8s_expand.cluster.nodes.pod_status import explain_containers
 from metalk8s_expand.cluster.nodes.roles import ETCD, MASTER
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.nodes.termination import is_terminating
@@ -51,8 +52,17 @@ METALK8S_NODE_DAEMONS = ("apiserver-proxy", "calico-node")
 NODE_DAEMONS = (*METALK8S_NODE_DAEMONS, "flannel")
 NETWORK_DAEMONS = ("calico-node", "flannel")
 NODE_DAEMON_SELECTOR = f"{NODE_DAEMON_LABEL} in ({','.join(NODE_DAEMONS)})"
+# What ends each condition that the kubelet sets when its host runs short. These come before other
+# problems, because the kubelet then evicts and rejects Pods.
+PRESSURE_ADVICE: Mapping[str, Text] = {
+    "DiskPressure": Hint(
+        "free space or inodes on the node: ",
+        Command("df --output=target,pcent,ipcent /var/lib/kubelet /var/lib/containerd"),
+    ),
+    "PIDPressure": "stop the program that uses up the node's process IDs, or raise kernel.pid_max",
+}
 # A Node with one of these conditions stays Ready, but no new Pods are scheduled on it.
-BLOCKING_CONDITIONS = ("DiskPressure", "PIDPressure", "NetworkUnavailable")
+BLOCKING_CONDITIONS = {**PRESSURE_ADVICE, "NetworkUnavailable": "repair the node's network Pod"}
 MAX_TESTED_NAMES = 20
 
 
@@ -116,15 +126,23 @@ def find_ready_problems(node_obj: NodeObject | PodObject) -> list[Problem]:
     return [describe_node("node-not-ready", get_name(node_obj), f"is not Ready: {reason}")]
 
 
-def find_blocking_conditions(node_obj: NodeObject) -> list[Problem]:
-    """Check for conditions that keep new Pods off the Node."""
+def find_blocking_conditions(
+    node_obj: NodeObject, advice: Mapping[str, Text] = BLOCKING_CONDITIONS
+) -> list[Problem]:
+    """Check for the conditions in ``advice``, which keep new Pods off the Node."""
     problems = []
     for condition in _get_conditions(node_obj):
-        if condition.get("type") in BLOCKING_CONDITIONS and condition.get("status") == "True":
+        kind = condition.get("type", "")
+        if kind in advice and condition.get("status") == "True":
             reason = sanitize(condition.get("message") or "no reason given")
-            message = f"has {condition['type']} and takes no Pods: {reason}"
+            message = Hint(f"has {kind} and takes no Pods: {reason}; ", advice[kind])
             problems.append(describe_node("node-rejects-pods", get_name(node_obj), message))
     return problems
+
+
+def find_pressure(node_obj: NodeObject) -> list[Problem]:
+    """Check whether the Node's kubelet reports a shortage that keeps new Pods off it."""
+    return find_blocking_conditions(node_obj, PRESSURE_ADVICE)
 
 
 def find_cordon_problems(
@@ -198,7 +216,7 @@ def find_unready_static_pods(node: NodeSpec, pods: Iterable[PodObject]) -> dict[
         name = f"{component}-{node.name}"
         if name not in pods_by_name:
             unready[name] = [to_problem(f"Pod {SYSTEM_NAMESPACE}/{name} does not exist")]
-        elif problems := _check_ready_condition(f"Pod {name}", pods_by_name[name]):
+        elif problems := find_pod_problems(f"Pod {name}", pods_by_name[name]):
             unready[name] = problems
     return unready
 
@@ -216,8 +234,17 @@ def find_node_daemon_problems(pods: Iterable[PodObject]) -> list[Problem]:
         if get_labels(pod).get(NODE_DAEMON_LABEL) in NODE_DAEMONS and not is_terminating(pod):
             spec = pod.get("spec") or {}
             subject = f"Pod {get_name(pod)} on {spec.get('nodeName')}"
-            problems += _check_ready_condition(subject, pod)
+            problems += find_pod_problems(subject, pod)
     return problems
+
+
+def find_pod_problems(subject: str, pod: PodObject) -> list[Problem]:
+    """Return a message that starts with ``subject`` unless the Pod is Ready."""
+    reason = _explain_not_ready(pod)
+    if reason is None:
+        return []
+    # The condition only lists the unready containers.
+    return [to_problem(f"{subject} is not Ready: {explain_containers(pod) or reason}")]
 
 
 def count_replicas(deployment: JsonMapping) -> tuple[int, int]:
@@ -255,12 +282,6 @@ def _get_conditions(obj: NodeObject | PodObject) -> Sequence[Condition]:
     if not status:
         return ()
     return status.get("conditions") or ()
-
-
-def _check_ready_condition(subject: str, obj: NodeObject | PodObject) -> list[Problem]:
-    """Return a message that starts with ``subject`` unless the Ready condition is True."""
-    reason = _explain_not_ready(obj)
-    return [] if reason is None else [to_problem(f"{subject} is not Ready: {reason}")]
 
 
 def _explain_not_ready(obj: NodeObject | PodObject) -> str | None:
