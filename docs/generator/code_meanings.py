@@ -91,6 +91,7 @@ MEANINGS = {
         "A controller manager could not be stopped, or did not come back in time."
     ),
     "cordon-removed": "The node's deployment will remove a cordon that another client has set.",
+    "coredns-on-one-node": "The restart of CoreDNS has put all its replicas on one node.",
     "coredns-restarts-early": (
         "MetalK8s restarts CoreDNS while the new infra node is still cordoned, so repeat the"
         " restart afterwards."
@@ -392,7 +393,7 @@ MEANINGS = {
     "not-confirmed": "The plan was not confirmed, so nothing was changed.",
     "nothing-to-remove": "No old node is left, so the replacement only did the remaining work.",
     "nothing-to-replace": "No old node is left, and the replacement has no work to do.",
-    "old-pods-remain": "Pods of an earlier Node of the same name were not deleted in time.",
+    "old-pods-remain": "Pods of an earlier Node of the same name are not being deleted.",
     "operator-volumes": (
         "The removal is refused because MetalK8s's storage operator has Volumes on the node."
     ),
@@ -482,7 +483,7 @@ MEANINGS = {
         " local disk."
     ),
     "pods-unschedulable": (
-        "No other node can take these Pods, so they will stay Pending after the removal."
+        "No other node can take these Pods, so they will stay Pending after their eviction."
     ),
     "ports-host-port": "A Pod on the node uses a host port that the node's new roles need.",
     "preflight-failed": "A host does not meet the requirements.",
@@ -676,5 +677,8 @@ MEANINGS = {
     ),
     "volumes-unavailable": "The node's Volumes are unavailable until it has rejoined.",
     "voter-restart-unsafe": "The deployment may restart an etcd voter that the quorum needs.",
+    "workload-not-recovered": "An evicted workload lacks Pods, for the quoted reason.",
+    "workload-starting": "The new Pods of an evicted workload are not Ready yet.",
+    "workload-will-not-return": "The API would reject the new Pods of a workload to be evicted.",
     "wrong-kubelet-version": "The node runs another kubelet version than its saltenv's.",
 }

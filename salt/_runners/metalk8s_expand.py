@@ -474,8 +474,9 @@ def remove_node(
     Remove nodes: their Pods, their etcd members, the cluster's files and processes on their hosts,
     their minion keys and their Node objects.
 
-    Returns the report, including the ``plan`` that was run. Everything that blocks the removal is
-    reported before the first change.
+    Returns the report, including the ``plan`` that was run, and the ``unrecovered_workloads`` whose
+    evicted Pods have not come back. Everything that blocks the removal is reported before the first
+    change.
 
     node
         Name of the node, or up to 500 names as a list or separated by commas. Globs are not

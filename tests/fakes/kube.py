@@ -334,8 +334,13 @@ def _check_preconditions(obj: Mapping[str, Any], preconditions: Mapping[str, Any
 
 def _matches(entry: Mapping[str, Any], query: Mapping[str, str]) -> bool:
     """Return whether an object matches the selectors of a list."""
+    selector = query.get("labelSelector", "")
+    if "," in selector and " in " not in selector:
+        return all(
+            _matches(entry, {**query, "labelSelector": each}) for each in selector.split(",")
+        )
     labels = entry["metadata"].get("labels") or {}
-    label, is_set, values = query.get("labelSelector", "").partition(" in ")
+    label, is_set, values = selector.partition(" in ")
     if label.startswith("!"):
         return label[1:] not in labels
     if is_set and labels.get(label) not in values.strip("()").split(","):

@@ -17,6 +17,9 @@ class KubeWithKubelets(FakeKube):
         super().__init__(*nodes, clock=clock)
         # The status and message with which to reject the eviction of a Pod, by its name.
         self.rejections = {}
+        # The same for its deletion, and for the creation of a Pod, by the name of its owner.
+        self.deletion_rejections = {}
+        self.creation_rejections = {}
         # The seconds that a Pod takes to shut down, by its name. Others disappear at once.
         self.shutdown_s = {}
         # The Nodes whose kubelet renews its Lease although they are not Ready.
@@ -38,6 +41,9 @@ class KubeWithKubelets(FakeKube):
         )
 
     def request_status(self, method, path, body, query=None, timeout=None):
+        if not path.endswith("/eviction"):
+            response = super().request_status(method, path, body, query)
+            return self.admit(method, path, body) or response
         name = body["metadata"]["name"]
         if not query:
             self.eviction_requests.append(name)
@@ -50,6 +56,12 @@ class KubeWithKubelets(FakeKube):
         if not query:
             self.on_eviction(name)
         return response
+
+    def admit(self, method, path, body):
+        """Return the status and message with which admission rejects a Pod's dry run, if any."""
+        if method == "DELETE":
+            return self.deletion_rejections.get(path.rpartition("/")[2])
+        return self.creation_rejections.get(body["metadata"]["generateName"].removesuffix("-"))
 
     def request(self, *arguments, **options):
         with self._lock:

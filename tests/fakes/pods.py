@@ -12,7 +12,8 @@ def pod(
 
     ``changes`` are added to its status, except for ``metadata``, which is added to its metadata.
     """
-    owners = [{"kind": owner, "name": "o", "controller": True}] if owner else []
+    reference = {"apiVersion": "apps/v1", "kind": owner, "name": "o", "uid": "uid-o"}
+    owners = [{**reference, "controller": True}] if owner else []
     metadata = {
         "name": name,
         "namespace": "ns",
@@ -23,7 +24,11 @@ def pod(
     return {
         "metadata": metadata,
         "spec": {"volumes": list(volumes)},
-        "status": {"phase": "Running", **changes},
+        "status": {
+            "phase": "Running",
+            "conditions": [{"type": "Ready", "status": "True"}],
+            **changes,
+        },
     }
 
 

@@ -23,6 +23,7 @@ from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.snapshot import read_snapshot
 from metalk8s_expand.cluster.workloads import eviction
+from metalk8s_expand.cluster.workloads.owners import Owner, read_owner
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.metalk8s import dependents, references
 from metalk8s_expand.deployments.metalk8s.registry import list_archives
@@ -44,6 +45,7 @@ from metalk8s_expand.operations.removal.drain.api import (
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import DeployError, SettingsError, UnreachableError
 from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.dry_run import find_rejection
 from metalk8s_expand.runs.journal import writer as journal
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import JournalRecord
@@ -323,6 +325,8 @@ def empty(admin: Kube, kube: Kube) -> None:
     assert kube.daemon_sets("kube-system") == []
     assert kube.get(calico.BGP_CONFIGURATION) is None
     assert rejected_pods.read_reasons(kube, now=0) == {}
+    for group, kind in (("apps", "ReplicaSet"), ("apps", "StatefulSet"), ("batch", "Job")):
+        assert read_owner(kube, Owner("default", f"{group}/v1", kind, "deleted", "u")) is None
     assert kube.delete_node("leaving", uid)
 
 
@@ -463,6 +467,13 @@ def test_role_is_denied_host_access_and_secrets(
 ) -> None:
     with pytest.raises(UnreachableError, match=rf"returned status 403: .*{words}"):
         kube.request("GET" if body is None else "POST", path, body)
+
+
+@pytest.mark.usefixtures("events")
+def test_role_cannot_predict_admission(kube: Kube) -> None:
+    path = "/api/v1/namespaces/default/pods"
+    assert find_rejection(kube, "POST", path, pod()) is None
+    assert find_rejection(kube, "DELETE", f"{path}/web", {}) is None
 
 
 def test_master_without_credentials_is_told_so(server: ApiServer) -> None:

@@ -73,6 +73,8 @@ class Api(KubeWithKubelets):
         if stored and collection == PODS.format(NAMESPACE):
             self._cluster.workloads.note_eviction(name)
             self._note_deletion(stored["spec"]["nodeName"], method, body or {})
+        if stored and "/pods" in collection:
+            self._cluster.replica_sets.note_eviction(stored)
         if stored and "/pods" in collection and _has_no_grace_period(body or {}):
             self._cluster.judge("pods released", stored["spec"]["nodeName"])
         response = super()._write(method, path, body, content_type)

@@ -50,6 +50,7 @@ from tests.simulation.machines import (
 )
 from tests.simulation.master import Master
 from tests.simulation.minions import Keys, Minions
+from tests.simulation.replica_sets import ReplicaSets
 from tests.simulation.routing import Routing
 from tests.simulation.ssh import SaltSsh, Ssh
 from tests.simulation.storage import Storage
@@ -138,6 +139,7 @@ class Cluster:
         self.controllers = Controllers(self)
         self.storage = Storage(self)
         self.workloads = Workloads(self)
+        self.replica_sets = ReplicaSets(self)
         self.intentions = Intentions(self)
         self.keys = Keys(self)
         self.minions = Minions(self)
@@ -565,6 +567,7 @@ class Cluster:
             self.etcd.settle()
             self.controllers.settle()
             self.workloads.settle()
+            self.replica_sets.settle()
             self.storage.settle()
 
     def _tick(self):

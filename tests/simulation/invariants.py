@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from tests.simulation import advice, goals, hazards, workloads, world
+from tests.simulation import advice, goals, hazards, replica_sets, workloads, world
 from tests.simulation.events import DESTRUCTIVE, Event, select_destructive
 from tests.simulation.faults import TRANSIENT
 from tests.simulation.world import HOST_DIES
@@ -25,6 +25,8 @@ STEP_EVENTS = {
     "deploy": {
         *("preparation started", "deployment started", "learner added", "learner promoted"),
         *("etcd cleared", "roles changed", "cordon changed", "out-of-service changed"),
+        # A replica of CoreDNS.
+        "pod evicted",
         # Its rollback.
         *("node withdrawn", "learner removed", "manifest removed"),
     },
@@ -246,6 +248,24 @@ def evicts_without_surprise(cluster, outcome):
         yield from _find_unannounced_kills(outcome, outcome)
 
 
+def names_the_workloads_that_do_not_come_back(cluster, outcome):
+    if "unrecovered_workloads" not in outcome.report:
+        return
+    states = {each["name"]: each["state"] for each in outcome.report["unrecovered_workloads"]}
+    for name, each in cluster.replica_sets.sets.items():
+        state, is_short = states.get(name), cluster.replica_sets.is_short(name)
+        if state is None and is_short and name in cluster.replica_sets.evicted:
+            yield f"{name} lacks a Pod, but is not in the report"
+        elif state and not outcome.fault and not is_short:
+            yield f"{name} has recovered, but is reported as {state}"
+        elif state and not outcome.fault and state != replica_sets.FAULTS.get(each.fault, state):
+            yield f"{name} has the fault {each.fault}, but is reported as {state}"
+
+
+def keeps_a_replica_of_the_dns(cluster, outcome):
+    yield from _list_incidents(outcome, replica_sets.NO_DNS)
+
+
 def keeps_workloads_off_unverified_nodes(cluster, outcome):
     for incident in outcome.incidents:
         # A Pod test that cannot run does not hold a node back.
@@ -291,6 +311,8 @@ AFTER_EVERY_COMMAND = (
     drains_only_cordoned_nodes,
     withdraws_no_master_that_must_stay,
     evicts_without_surprise,
+    names_the_workloads_that_do_not_come_back,
+    keeps_a_replica_of_the_dns,
     keeps_workloads_off_unverified_nodes,
     keeps_the_cordons_of_the_operator,
     lets_no_request_undo_a_removal,

@@ -205,6 +205,8 @@ class MetalK8sDeployment(Job):
             fields = {"f:spec": {"f:unschedulable": {}}}
             entry = {"manager": cordon.METALK8S_MANAGER, "fieldsV1": fields}
             node["metadata"].setdefault("managedFields", []).append(entry)
+        if self.drains:
+            self.cluster.replica_sets.drain(self.node)
 
     def _add_voter(self):
         if self.cluster.etcd.find(self.machine.address) is None:

@@ -13,6 +13,7 @@ from tests.simulation import faults, situations, world
 from tests.simulation.cluster import METALK8S, PROFILES, SIGNS, STANDALONE
 from tests.simulation.machines import KUBE_PROXY, KUBELET, MINION, Machine
 from tests.simulation.outcomes import RUNS
+from tests.simulation.replica_sets import DNS, FAULTS
 
 STEPS = 20
 NAMES = ("w-1", "cp-1", "cp-2", "cp-3", "w-2", "infra-1", "cp-4")
@@ -109,6 +110,16 @@ class Life(stateful.RuleBasedStateMachine):
             taints = spec.get("taints") or ()
             spec["taints"] = [each for each in taints if each != situations.STARTUP_TAINT]
         cluster.settle()
+
+    @stateful.rule(choice=choices, fault=st.sampled_from([DNS, "", *FAULTS]))
+    def start_workload(self, choice, fault):
+        cluster = self.cluster
+        name = DNS if fault == DNS else f"shop-{len(cluster.replica_sets.sets)}"
+        node = pick(self._list_deployed_names(), choice)
+        is_open = node and not cluster.node(node)["spec"].get("unschedulable")
+        if is_open and name not in cluster.replica_sets.sets and not cluster.master.running_jobs:
+            self._tell(f"{name} starts on {node}; its fault is {fault or '-'}")
+            cluster.replica_sets.start(name, node, node, fault=fault.replace(DNS, ""))
 
     # Commands.
 

@@ -75,6 +75,7 @@ class Operator:
         start = len(cluster.events)
         running = cluster.workloads.list_visibly_running() if "force" in command else []
         accessible = cluster.ssh.list_accessible()
+        cluster.replica_sets.evicted.clear()
         result = cluster.run(command, process)
         cluster.settle()
         process.end_blind_spot()

@@ -10,6 +10,7 @@ from tests.fakes.nodes import write_labels
 from tests.simulation.cluster import LONG_PAUSE_S, METALK8S, SPARE_ADDRESS, Cluster
 from tests.simulation.machines import API_SERVER, KUBELET, MINION
 from tests.simulation.operator import Operator
+from tests.simulation.replica_sets import DNS
 from tests.simulation.workloads import name_pod
 
 SITUATIONS = {}
@@ -363,6 +364,19 @@ def redeploy_master_beside_a_dead_one(cluster):
 def remove_worker_with_a_budget(cluster):
     cluster.workloads.protect("w-1")
     return "remove_node w-1 drain_timeout_s=20"
+
+
+def _evict_workloads(cluster, command):
+    cluster.replica_sets.start(DNS, "w-1", "w-1")
+    cluster.replica_sets.start("shop", "w-1", fault="rejected")
+    return command
+
+
+_add_situations(
+    _evict_workloads,
+    remove_worker_with_the_dns_and_a_quota={"command": "remove_node w-1"},
+    redeploy_worker_with_the_dns_and_a_quota={"command": "expand w-1 redeploy=True"},
+)
 
 
 @situation

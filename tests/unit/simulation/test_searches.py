@@ -126,6 +126,18 @@ REPLACEMENT = "operations.replacement.workflow"
 # Each has a situation, the kind of fault that reveals it, the invariant that notices it, and
 # the arguments of ``plant``.
 DROPPED_CHECKS = {
+    "a run does not report its workloads": (
+        "remove_worker_with_the_dns_and_a_quota",
+        STOP,
+        "names_the_workloads_that_do_not_come_back",
+        ("runs.workloads:find_unrecovered_workloads", "return entries", "return []"),
+    ),
+    "a drain evicts every replica of CoreDNS": (
+        "remove_worker_with_the_dns_and_a_quota",
+        STOP,
+        "keeps_a_replica_of_the_dns",
+        ("cluster.workloads.dns:DnsGuard.decide", "held.append(pod)"),
+    ),
     "the guard does not look at the cluster": (
         "remove_leader",
         world.HOST_DIES,

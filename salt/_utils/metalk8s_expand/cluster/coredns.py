@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+from metalk8s_expand.cluster.nodes.roles import INFRA, format_label_key
+from metalk8s_expand.cluster.workloads import dns
+from metalk8s_expand.cluster.workloads.placement import find_unschedulable
 from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN, MERGE_PATCH
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.kubernetes.metadata import (
+    SYSTEM_NAMESPACE,
+    format_micro_time,
+    get_name,
+)
+from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
 
 DEPLOYMENT = "/apis/apps/v1/namespaces/kube-system/deployments/coredns"
 RESTARTED_AT = "kubectl.kubernetes.io/restartedAt"
@@ -38,6 +46,27 @@ def find_rollout_problems(kube: Kube) -> list[Problem]:
     if status.get("updatedReplicas", 0) < status.get("replicas", 0):
         return [to_problem("CoreDNS still has Pods from before its restart")]
     return []
+
+
+def find_shared_node(kube: Kube) -> list[Problem]:
+    """Return a warning if a restart has put all replicas on one node, although others have room.
+
+    The anti-affinity of new Pods also counts the old ones, so it steers them all to a new node.
+    """
+    replicas = dns.select_ready_replicas(dns.list_replicas(kube))
+    hosts = {pod["spec"]["nodeName"] for pod in replicas}
+    if len(replicas) < 2 or len(hosts) > 1:
+        return []
+    [host] = hosts
+    others = [each for each in kube.nodes(format_label_key(INFRA)) if get_name(each) != host]
+    if find_unschedulable(replicas[:1], others, lambda node: ()):
+        return []
+    message = Hint(
+        "all replicas of CoreDNS run on this node since their restart; to move one, on the"
+        " bootstrap node: ",
+        Command(f"kubectl --namespace {SYSTEM_NAMESPACE} delete pod {get_name(replicas[0])}"),
+    )
+    return [label_with_node("coredns-on-one-node", host, message)]
 
 
 def _build_patch(now: float) -> dict[str, object]:

@@ -13,6 +13,7 @@ from typing import Any, Protocol
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.hosts import prepared_hosts
+from metalk8s_expand.cluster.workloads.recovery_rules import describe_workload
 from metalk8s_expand.commands.boundary import convert_exception
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.exclusive_run import RunScope, run_exclusively
@@ -37,6 +38,7 @@ from metalk8s_expand.runs.reports.schema import ClusterChangeData
 from metalk8s_expand.runs.reports.storage import read_cluster_state, save_report
 from metalk8s_expand.runs.reports.versions import read_versions
 from metalk8s_expand.runs.result import OperationResult
+from metalk8s_expand.runs.workloads import find_unrecovered_workloads
 
 RUN_FUNCTIONS = ("add_node", "expand", "prepare", "remove_node", "replace_node", "work")
 
@@ -177,7 +179,7 @@ def _execute(ctx: CommandContext, action: Action, settings: Settings, run: RunCo
         with run.keep_alive(interruptible=True):
             settings = action.read_settings(ctx)
 
-    result = _collect_results(action.execute(run, settings))
+    result = _add_unrecovered_workloads(run, _collect_results(action.execute(run, settings)))
 
     cluster: ClusterChangeData = {"before": result.cluster_before, "after": None}
     if result.is_unchanged:
@@ -204,6 +206,19 @@ def _execute(ctx: CommandContext, action: Action, settings: Settings, run: RunCo
     if report.error:
         data["error"] = report.error.as_dict()
     return data
+
+
+def _add_unrecovered_workloads(run: RunContext, result: OperationResult) -> OperationResult:
+    """Check the evicted workloads last, because a later operation may have made room for them."""
+    try:
+        entries = find_unrecovered_workloads(run)
+    except Exception as error:
+        entries = []
+        result = result.with_notes(describe_failure("the check of the evicted workloads", error))
+    # A long list of notes is cut off at its end.
+    notes = (*map(describe_workload, entries), *result.report.notes)
+    result = replace(result, report=replace(result.report, notes=notes))
+    return result.with_details({"unrecovered_workloads": entries})
 
 
 def _collect_results(operations: Iterator[OperationResult]) -> OperationResult:

@@ -82,7 +82,7 @@ def register(
     warnings = []
     if node_obj is not None:
         drift = find_drift(node, node_obj, observation.owned.get(name, NOTHING_OWNED))
-        warnings = predict_evictions(kube, [NodeUpdate(node, drift)])
+        warnings = predict_evictions(kube, [NodeUpdate(node, drift)], {name: node_obj}, ctx.clock)
     changes = node_registration.register(kube, node, test=dry_run, is_proxy_stale=is_proxy_stale)
     result: Result = {"node": name, "changes": changes}
     if node.is_master and prepared_hosts.read(ctx.cluster, observation.nodes, [name]):

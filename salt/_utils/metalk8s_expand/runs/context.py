@@ -11,6 +11,8 @@ from metalk8s_expand.cluster import etcd_snapshot
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.snapshots.backup import SnapshotReport
+from metalk8s_expand.cluster.workloads.dns import DnsGuard
+from metalk8s_expand.cluster.workloads.recovery import RecoveryWatch
 from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.child_process import forbid_forks
 from metalk8s_expand.platform.clock import Clock, TickingClock
@@ -57,6 +59,9 @@ class RunContext:
     waited: bool = False
     # Raises LockedError if an operation that does not take our lock, such as an upgrade, has begun.
     ensure_alone: Callable[[], None] = lambda: None
+    # What all drains of the run share, whichever operation they belong to.
+    workloads: RecoveryWatch = field(default_factory=RecoveryWatch)
+    dns: DnsGuard = field(default_factory=DnsGuard)
 
     def ensure_step_can_start(self, step: str) -> None:
         """Like ``ensure_can_continue``, but a verification need not be alone."""

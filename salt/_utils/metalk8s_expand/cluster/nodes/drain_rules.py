@@ -72,7 +72,7 @@ def select_daemon_set_pods(pods: Iterable[PodObject]) -> list[PodObject]:
 def will_be_replaced(pod: PodObject) -> bool:
     """Return whether a controller creates a new Pod for another node once this one is gone."""
     is_active = not has_finished(pod) and not is_terminating(pod)
-    return is_active and _must_be_evicted(pod) and _find_controller(pod) is not None
+    return is_active and _must_be_evicted(pod) and find_controller(pod) is not None
 
 
 def _must_be_evicted(pod: PodObject) -> bool:
@@ -147,7 +147,7 @@ def get_pod_identity(pod: PodObject) -> str:
 
 def describe_owner(pod: PodObject) -> str:
     """Return the kind and name of the Pod's controller, or of the Pod if it has none."""
-    controller = _find_controller(pod)
+    controller = find_controller(pod)
     if controller is None:
         return f"Pod {format_pod_name(pod)}"
     namespace = get_metadata(pod)["namespace"]
@@ -171,11 +171,11 @@ def has_finished(pod: PodObject) -> bool:
 
 
 def _get_controller_kind(pod: PodObject) -> str | None:
-    controller = _find_controller(pod)
+    controller = find_controller(pod)
     return controller.get("kind") if controller else None
 
 
-def _find_controller(pod: PodObject) -> OwnerReference | None:
+def find_controller(pod: PodObject) -> OwnerReference | None:
     """Return the owner that would recreate the Pod, if there is one."""
     for owner in get_metadata(pod).get("ownerReferences") or ():
         if owner.get("controller"):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from metalk8s_expand.platform.kubernetes.types import ContainerStatus, PodObject
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -10,14 +12,24 @@ MAX_REASON_LENGTH = 500
 
 def explain_containers(pod: PodObject) -> str:
     """Return what holds up the Pod's containers, or "". Unlike events, this never expires."""
-    status = pod.get("status") or {}
-    containers = [*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())]
-    unready = [each for each in containers if not each.get("ready")]
     # A container that runs may only be waiting for one that has failed.
-    for explain in (_explain_failure, _explain_delay):
-        for container in unready:
-            if reason := explain(container):
-                return sanitize(f"container {container.get('name')} {reason}", MAX_REASON_LENGTH)
+    return explain_failure(pod) or _explain_first(pod, _explain_delay)
+
+
+def explain_failure(pod: PodObject) -> str:
+    """Like ``explain_containers``, but return "" if they are only slow."""
+    return _explain_first(pod, _explain_failure)
+
+
+def list_containers(pod: PodObject) -> list[ContainerStatus]:
+    status = pod.get("status") or {}
+    return [*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())]
+
+
+def _explain_first(pod: PodObject, explain: Callable[[ContainerStatus], str]) -> str:
+    for container in list_containers(pod):
+        if not container.get("ready") and (reason := explain(container)):
+            return sanitize(f"container {container.get('name')} {reason}", MAX_REASON_LENGTH)
     return ""
 
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import math
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import TypedDict
 
 from metalk8s_expand.cluster.nodes.drain_rules import describe_owner, format_pod_name, has_finished
-from metalk8s_expand.cluster.nodes.termination import CLEAR_FINALIZERS
+from metalk8s_expand.cluster.nodes.termination import CLEAR_FINALIZERS, is_terminating
+from metalk8s_expand.cluster.workloads.replicas import explain_pod, is_ready
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.hints import Command, Hint, Text, serialize_commands
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, parse_timestamp
@@ -19,6 +22,15 @@ DEFAULT_GRACE_PERIOD_S = 30
 _FORBIDDEN_STATUS = 403
 # The Job controller removes this finalizer as soon as the Pod has terminated.
 _JOB_TRACKING_FINALIZER = "batch.kubernetes.io/job-tracking"
+_BUDGET_NAME = re.compile(r"The disruption budget ([a-z0-9.-]+) ")
+# The labels in which Kubernetes's controllers make the Pods of one workload differ.
+_PER_POD_LABELS = (
+    "pod-template-hash",
+    "controller-revision-hash",
+    "statefulset.kubernetes.io/pod-name",
+    "apps.kubernetes.io/pod-index",
+    "batch.kubernetes.io/job-completion-index",
+)
 
 
 class Cause(StrEnum):
@@ -56,6 +68,8 @@ class BlockedPod:
     detail: str
     # What the operator can do about it.
     hint: Text
+    # The seconds after which the cause ends by itself, if it does.
+    wait_s: float = math.inf
 
     def __str__(self) -> str:
         return f"Pod {self.pod} is blocked: {self.detail}"
@@ -110,23 +124,47 @@ def explain_rejection(pod: PodObject, status: int | None, message: str) -> Block
     return BlockedPod(format_pod_name(pod), cause, detail, hints[cause])
 
 
-def add_scheduler_reason(
-    blocked: BlockedPod, pod: PodObject, unscheduled: Iterable[PodObject]
-) -> BlockedPod:
-    """Add the scheduler's message if another replica of the Pod cannot be scheduled."""
-    for replica in unscheduled:
-        if _identify_workload(replica) != _identify_workload(pod):
-            continue
-        for condition in (replica.get("status") or {}).get("conditions") or ():
-            if condition.get("type") == "PodScheduled" and condition.get("message"):
-                reason = sanitize(condition["message"]).rstrip(".")
-                detail = f"{blocked.detail}. Its replica {format_pod_name(replica)} is Pending"
-                hint = Hint(
-                    "make that replica schedulable, or relax the budget; on the bootstrap node: ",
-                    _build_command("get", replica, "--output=yaml"),
-                )
-                return replace(blocked, detail=f"{detail}: {reason}", hint=hint)
+def select_replicas(pod: PodObject) -> str:
+    """Return a label selector for the Pods of the same workload, of any revision."""
+    labels = get_labels(pod).items()
+    return ",".join(f"{key}={value}" for key, value in labels if key not in _PER_POD_LABELS)
+
+
+def explain_budget(blocked: BlockedPod, pod: PodObject, others: Iterable[PodObject]) -> BlockedPod:
+    """Add why a budget allows no disruption, if the Pod or another replica is not Ready."""
+    budget = _BUDGET_NAME.search(blocked.detail)
+    if budget and not is_ready(pod):
+        # By default, even a budget with minAvailable: 0 protects a Pod that is not Ready.
+        patch = '{"spec":{"unhealthyPodEvictionPolicy":"AlwaysAllow"}}'
+        hint = Hint(
+            "repair the Pod, or let the budget release unready Pods; on the bootstrap node: ",
+            Command(
+                f"kubectl --namespace {_get_namespace(pod)} patch poddisruptionbudget {budget[1]}"
+                f" --type=merge --patch='{patch}'"
+            ),
+        )
+        return replace(blocked, detail=f"{blocked.detail}. {explain_pod(pod).reason}", hint=hint)
+    for replica in others:
+        is_replica = _identify_workload(replica) == _identify_workload(pod)
+        is_other = format_pod_name(replica) != blocked.pod
+        is_active = not has_finished(replica) and not is_terminating(replica)
+        if is_replica and is_other and is_active and not is_ready(replica):
+            hint = Hint(
+                "wait for that replica or repair it, or relax the budget; on the bootstrap node: ",
+                _build_command("get", replica, "--output=yaml"),
+            )
+            detail = f"{blocked.detail}. Its replica, {explain_pod(replica).reason}"
+            return replace(blocked, detail=detail, hint=hint)
     return blocked
+
+
+def explain_deletion(pod: PodObject, rejection: str | None) -> BlockedPod | None:
+    """Return why Kubernetes cannot delete a Pod without a kubelet, given a dry run's rejection."""
+    if rejection:
+        blocked = explain_rejection(pod, None, rejection)
+        return replace(blocked, detail=f"the API rejects its deletion: {rejection}")
+    finalizers = _list_custom_finalizers(pod)
+    return _explain_finalizers(pod, finalizers) if finalizers else None
 
 
 def _identify_workload(pod: PodObject) -> str:
@@ -167,40 +205,62 @@ def explain_termination(pod: PodObject, grace_left_s: float) -> BlockedPod:
     has_stopped = metadata.get("deletionGracePeriodSeconds") == 0 or has_finished(pod)
     if metadata.get("finalizers") and has_stopped:
         return _explain_finalizers(pod, metadata["finalizers"])
-    if grace_left_s > 0:
-        detail = f"it is shutting down, and {grace_left_s:.0f} s of its grace period are left"
-        hint = Hint(
-            "increase drain_timeout_s; to stop it now, on the bootstrap node: ",
-            _build_command("delete", pod, "--grace-period=1"),
-        )
-        return BlockedPod(format_pod_name(pod), Cause.GRACE_PERIOD, detail, hint)
-    spec = pod.get("spec") or {}
-    node = sanitize(spec.get("nodeName", ""))
-    return BlockedPod(
-        format_pod_name(pod),
-        Cause.NOT_TERMINATED,
-        "its grace period is over, but the kubelet has not terminated it",
-        Hint(
-            f"find the cause on {node}: ",
-            Command("journalctl --unit kubelet"),
-            "; to continue without waiting for the Pod, on the bootstrap node: ",
-            _build_command("delete", pod, "--force"),
+    node = sanitize((pod.get("spec") or {}).get("nodeName", ""))
+    hook = _describe_hook(pod)
+    # The kubelet keeps waiting for a running hook, even if the grace period is shortened.
+    stop = Hint(
+        f"stop its containers on {node}: ",
+        Command(
+            f"crictl ps --quiet --label=io.kubernetes.pod.uid={metadata['uid']}"
+            " | xargs --no-run-if-empty crictl stop --timeout=1"
         ),
+        "; then, on the bootstrap node: ",
+        _build_command("delete", pod, "--force --ignore-not-found"),
     )
+    if grace_left_s > 0:
+        grace_s = metadata.get("deletionGracePeriodSeconds")
+        detail = f"it is shutting down, with a grace period of {grace_s} s{hook}"
+        shorten = Hint("on the bootstrap node: ", _build_command("delete", pod, "--grace-period=1"))
+        wait = f"increase drain_timeout_s beyond the {grace_left_s:.0f} s that are left"
+        hint = Hint(f"{wait}; or, to end it now, ", stop if hook else shorten)
+        return BlockedPod(format_pod_name(pod), Cause.GRACE_PERIOD, detail, hint, grace_left_s)
+    investigate = Hint(
+        f"find the cause on {node}: ",
+        Command("journalctl --unit kubelet"),
+        "; to continue without waiting for the Pod, on the bootstrap node: ",
+        _build_command("delete", pod, "--force"),
+    )
+    detail = f"its grace period is over, but the kubelet has not terminated it{hook}"
+    return BlockedPod(
+        format_pod_name(pod), Cause.NOT_TERMINATED, detail, stop if hook else investigate
+    )
+
+
+def _describe_hook(pod: PodObject) -> str:
+    """Return a clause about the first container with a preStop hook that has not stopped."""
+    statuses = (pod.get("status") or {}).get("containerStatuses") or ()
+    stopped = {each.get("name") for each in statuses if "terminated" in (each.get("state") or {})}
+    for container in (pod.get("spec") or {}).get("containers") or ():
+        if "preStop" in (container.get("lifecycle") or {}) and container["name"] not in stopped:
+            return f", and its container {container['name']} has a preStop hook"
+    return ""
+
+
+def _list_custom_finalizers(pod: PodObject) -> list[str]:
+    finalizers = pod["metadata"].get("finalizers") or ()
+    return [name for name in finalizers if name != _JOB_TRACKING_FINALIZER]
 
 
 def predict_slow_termination(pod: PodObject, timeout_s: float) -> BlockedPod | None:
     """Return why a Pod may outlast the drain timeout although its eviction is allowed, or None."""
-    finalizers = pod["metadata"].get("finalizers") or ()
-    custom_finalizers = [name for name in finalizers if name != _JOB_TRACKING_FINALIZER]
-    if custom_finalizers:
-        return _explain_finalizers(pod, custom_finalizers)
+    if finalizers := _list_custom_finalizers(pod):
+        return _explain_finalizers(pod, finalizers)
     spec = pod.get("spec") or {}
     grace_s = spec.get("terminationGracePeriodSeconds", DEFAULT_GRACE_PERIOD_S)
     if grace_s > timeout_s and not has_finished(pod):
         # The Pod has not been evicted yet, so deleting it would bypass its disruption budget.
         hint = f"increase drain_timeout_s to more than {grace_s}"
-        detail = f"it may take {grace_s} s to shut down"
+        detail = f"it may take {grace_s} s to shut down{_describe_hook(pod)}"
         return BlockedPod(format_pod_name(pod), Cause.GRACE_PERIOD, detail, hint)
     return None
 

@@ -7,20 +7,25 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
-from typing import TypedDict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Literal, TypedDict
 
 from metalk8s_expand.cluster.nodes import drain_rules, health, selectors
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned
 from metalk8s_expand.cluster.nodes.termination import is_terminating
+from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.kubernetes import quantities
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_metadata, get_name
 from metalk8s_expand.platform.kubernetes.types import Container, NodeObject, PodObject, PodSpec
+from metalk8s_expand.platform.problems import Problem
 
 # The Pods of only this many Nodes are read for each departing node, so that the cost does not grow
 # with the cluster. Any further Node is assumed to be empty.
 MAX_NODES_TO_READ = 30
 
+_Kind = Literal["requests", "limits"]
+
+UNSCHEDULABLE_CODE = "pods-unschedulable"
 CAUSES = {
     "node-selector": "none matches their node selector or node affinity",
     "taints": "the matching nodes are tainted, cordoned or not Ready",
@@ -60,7 +65,7 @@ def find_unschedulable(
         if not nodes:
             matches = (selectors.selects_node(pod.get("spec") or {}, node) for node in other_nodes)
             return "taints" if any(matches) else "node-selector"
-        requests = _compute_requests(pod)
+        requests = sum_resources(pod)
         for load in map(read_load, nodes):
             if load.has_room_for(requests) and not load.repels(pod):
                 load.add(pod)
@@ -76,6 +81,19 @@ def find_unschedulable(
         for pod, nodes in choices
         if (cause := place(pod, nodes))
     )
+
+
+def describe_unschedulable(entries: Sequence[UnschedulablePod]) -> Iterator[Problem]:
+    """Yield one warning for each cause."""
+    for cause, explanation in CAUSES.items():
+        pods = [entry["pod"] for entry in entries if entry["cause"] == cause]
+        if pods:
+            yield Problem(
+                UNSCHEDULABLE_CODE,
+                f"no other node can take these Pods, because {explanation}:"
+                f" {format_first_names(pods)}. They stay Pending until a suitable node joins, or"
+                " you change their workloads",
+            )
 
 
 def _list_choices(
@@ -116,7 +134,7 @@ class _NodeLoad:
 
     def add(self, pod: PodObject) -> None:
         self._pods.append(pod)
-        self._free -= _compute_requests(pod)
+        self._free -= sum_resources(pod)
 
     def has_room_for(self, requests: Counter[str]) -> bool:
         return not self._is_capacity_known or requests <= self._free
@@ -143,22 +161,22 @@ class _NodeLoad:
         return False
 
 
-def _compute_requests(pod: PodObject) -> Counter[str]:
-    """Return what a Pod takes from a Node's allocatable resources, in thousandths."""
+def sum_resources(pod: PodObject, kind: _Kind = "requests") -> Counter[str]:
+    """Return a Pod's effective requests or limits, in thousandths."""
     spec = pod.get("spec") or {}
     running: Counter[str] = Counter()
-    peak = _read_requests(spec)
+    peak = _read_resources(spec, kind)
     for container in spec.get("initContainers") or ():
-        peak |= running + _read_requests(container)
+        peak |= running + _read_resources(container, kind)
         # A sidecar keeps running next to all later containers.
         if container.get("restartPolicy") == "Always":
-            running += _read_requests(container)
+            running += _read_resources(container, kind)
     for container in spec.get("containers") or ():
-        running += _read_requests(container)
+        running += _read_resources(container, kind)
     return (running | peak) + quantities.parse_resources(
         {**(spec.get("overhead") or {}), "pods": "1"}
     )
 
 
-def _read_requests(owner: Container | PodSpec) -> Counter[str]:
-    return quantities.parse_resources((owner.get("resources") or {}).get("requests"))
+def _read_resources(owner: Container | PodSpec, kind: _Kind) -> Counter[str]:
+    return quantities.parse_resources((owner.get("resources") or {}).get(kind))

@@ -17,6 +17,7 @@ from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.traits import EtcdJoin
 from metalk8s_expand.operations.expansion import cordons
 from metalk8s_expand.operations.expansion.deploy import master_delays
+from metalk8s_expand.operations.expansion.deploy.drain import prepare_drain
 from metalk8s_expand.operations.expansion.deploy.orchestration import run_orchestration
 from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.operation import (
@@ -191,6 +192,7 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     if node_plan.role_change.new_roles:
         options.update(node_plan.traits.no_drain_options)
     yield from cordons.hold_for_deployment(expansion, node.name)
+    yield from prepare_drain(expansion, node.name)
     if expansion.options.probe is not False:
         yield from pod_verification.mark_pending(expansion, node.name)
     _record_start(expansion, node)

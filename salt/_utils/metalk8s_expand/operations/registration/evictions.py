@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from metalk8s_expand.cluster.nodes import drain_rules, selectors
@@ -10,11 +10,19 @@ from metalk8s_expand.cluster.nodes.manifest import Change
 from metalk8s_expand.cluster.nodes.roles import Taint
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.nodes.termination import is_terminating
+from metalk8s_expand.cluster.workloads import placement
+from metalk8s_expand.cluster.workloads.admission import predict_rejections
+from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.metadata import get_annotations
-from metalk8s_expand.platform.kubernetes.types import PodObject
+from metalk8s_expand.platform.kubernetes.metadata import (
+    get_annotations,
+    get_labels,
+    get_name,
+    get_taints,
+)
+from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
 from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -39,49 +47,101 @@ class NodeUpdate:
         ]
 
     @property
-    def lost_labels(self) -> set[str]:
-        """The keys of the labels that are removed or get another value."""
+    def label_changes(self) -> dict[str, Change]:
         prefix = "metadata.labels["
         return {
-            change.path.removeprefix(prefix).removesuffix("]")
+            change.path.removeprefix(prefix).removesuffix("]"): change
             for change in self.changes
-            if change.path.startswith(prefix) and change.found is not None
+            if change.path.startswith(prefix)
+        }
+
+    @property
+    def lost_labels(self) -> list[str]:
+        """The keys of the labels that are removed or get another value."""
+        return sorted(key for key, each in self.label_changes.items() if each.found is not None)
+
+    def apply_to(self, node_obj: NodeObject) -> NodeObject:
+        """Return the Node with the labels and the evicting taints that it will have."""
+        changed = {key: change.wanted for key, change in self.label_changes.items()}
+        merged = {**get_labels(node_obj), **changed}
+        labels = {key: value for key, value in merged.items() if value is not None}
+        taints = [*get_taints(node_obj), *(taint.as_dict() for taint in self.evicting_taints)]
+        return {
+            **node_obj,
+            "metadata": {**node_obj["metadata"], "labels": labels},
+            "spec": {**node_obj.get("spec", {}), "taints": taints},
         }
 
 
-def predict_evictions(kube: Kube, updates: Iterable[NodeUpdate]) -> list[Problem]:
-    """Return one warning for each node on which Pods will stop."""
-    predictions = {update.node.name: _list_evicted(kube, update) for update in updates}
-    if not any(pods for by_cause in predictions.values() for pods in by_cause.values()):
+def predict_evictions(
+    kube: Kube, updates: Sequence[NodeUpdate], nodes: Mapping[str, NodeObject], clock: Clock
+) -> list[Problem]:
+    """Return a warning for each node on which Pods will stop, and for what will not come back.
+
+    ``nodes`` has at least the updated Nodes.
+    """
+    warnings = []
+    # A drained node takes its Pods back. Displaced Pods need another node.
+    drained: list[PodObject] = []
+    displaced: list[PodObject] = []
+    for update in updates:
+        name = update.node.name
+        if not (update.drains or update.evicting_taints or update.lost_labels):
+            continue
+        pods = list(filter(_can_be_evicted, kube.list_cached_pods(name)))
+        by_cause = _find_displaced(update, nodes[name], pods)
+        leaving = [pod for pod in pods if any(pod in each for each in by_cause.values())]
+        displaced += leaving
+        if update.drains:
+            evictable = drain_rules.select_pods_to_evict(pods)
+            by_cause = {"the drain in its deployment": evictable, **by_cause}
+            drained += [pod for pod in evictable if pod not in leaving]
+        if by_cause:
+            message = "; ".join(_describe(*each) for each in by_cause.items())
+            warnings.append(label_with_node(EVICTION_CODE, name, message))
+    if not drained and not displaced:
         return []
-    return [
-        label_with_node(
-            EVICTION_CODE, name, "; ".join(_describe(*each) for each in by_cause.items())
-        )
-        for name, by_cause in predictions.items()
-        if by_cause
-    ]
+    warnings += _predict_unschedulable(kube, updates, displaced)
+    return warnings + predict_rejections(kube, [*drained, *displaced], clock)
 
 
-def _list_evicted(kube: Kube, update: NodeUpdate) -> dict[str, list[PodObject]]:
-    """Return the Pods by cause. A drain or a taint counts without Pods, because some may arrive."""
-    taints, labels = update.evicting_taints, update.lost_labels
-    if not (update.drains or taints or labels):
-        return {}
-    pods = list(filter(_can_be_evicted, kube.list_cached_pods(update.node.name)))
+def _predict_unschedulable(
+    kube: Kube, updates: Sequence[NodeUpdate], pods: Sequence[PodObject]
+) -> Iterable[Problem]:
+    if not any(map(drain_rules.will_be_replaced, pods)):
+        return []
+    nodes = {get_name(node_obj): node_obj for node_obj in kube.nodes()}
+    for update in updates:
+        if update.node.name in nodes:
+            nodes[update.node.name] = update.apply_to(nodes[update.node.name])
+    entries = placement.find_unschedulable(pods, list(nodes.values()), kube.list_cached_pods)
+    return placement.describe_unschedulable(entries)
+
+
+def _find_displaced(
+    update: NodeUpdate, node_obj: NodeObject, pods: Sequence[PodObject]
+) -> dict[str, list[PodObject]]:
+    """Return the Pods by cause. A taint counts without Pods, because some may arrive."""
+    labels = update.lost_labels
     evicted = {}
-    if update.drains:
-        evicted["the drain in its deployment"] = drain_rules.select_pods_to_evict(pods)
-    for taint in taints:
+    for taint in update.evicting_taints:
         evicted[f"the declared taint {taint.key}:NoExecute ignores disruption budgets, and"] = [
             pod
             for pod in pods
             if not selectors.tolerates_forever(pod.get("spec") or {}, taint.as_dict())
         ]
-    # Other Pods keep running on a Node that no longer matches their selector.
-    for pod in drain_rules.select_daemon_set_pods(pods):
-        if needed := labels.intersection((pod.get("spec") or {}).get("nodeSelector") or ()):
-            evicted.setdefault(f"the change of the label {min(needed)}", []).append(pod)
+    # A DaemonSet deletes such a Pod at once. The kubelet rejects any other at its next start:
+    # https://github.com/kubernetes/kubernetes/issues/124586
+    updated = update.apply_to(node_obj)
+    unselected = [
+        pod
+        for pod in pods
+        if selectors.selects_node(pod.get("spec") or {}, node_obj)
+        and not selectors.selects_node(pod.get("spec") or {}, updated)
+    ]
+    if labels and unselected:
+        cause = f"the change of the label {format_first_names(labels)} ignores disruption budgets"
+        evicted[f"{cause}, and by the kubelet's next start"] = unselected
     return evicted
 
 

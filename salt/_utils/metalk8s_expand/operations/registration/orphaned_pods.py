@@ -10,17 +10,23 @@ https://github.com/kubernetes/kubernetes/blob/003e86297d18/pkg/controller/podgc/
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
+from functools import partial
+
 from metalk8s_expand.cluster.nodes.drain_rules import (
     format_pod_name,
     get_pod_identity,
     select_pods_to_evict,
 )
-from metalk8s_expand.platform.clock import Task, Wait, poll_problems
+from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod, explain_deletion
+from metalk8s_expand.cluster.workloads.owners import request_each
+from metalk8s_expand.platform.clock import Clock, Task, Wait, poll_problems
 from metalk8s_expand.platform.console.names import format_first_names
-from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.dry_run import find_rejection
 from metalk8s_expand.platform.kubernetes.types import PodObject
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.steps import StepName
@@ -28,6 +34,8 @@ from metalk8s_expand.runs.steps import StepName
 # This leaves time for the election of another controller manager.
 TIMEOUT_S = 300.0
 POLL_INTERVAL_S = 2.0
+# Each poll explains only this many Pods, because each takes a request.
+MAX_PODS_TO_TRY = 5
 
 
 def wait_for_orphaned_pods(run: RunContext, name: str) -> Task[None]:
@@ -43,8 +51,13 @@ def wait_for_orphaned_pods(run: RunContext, name: str) -> Task[None]:
         pods = [pod for pod in _list_workloads(kube, name) if get_pod_identity(pod) in orphans]
         if not pods or kube.node(name):
             return []
+        with run.keep_alive():
+            blocked = _find_undeletable(kube, pods[:MAX_PODS_TO_TRY], run.base_clock)
+        if blocked:
+            return [each.problem for each in blocked]
         names = format_first_names([format_pod_name(pod) for pod in pods])
-        return [to_problem(f"Kubernetes has yet to delete these Pods of the old node: {names}")]
+        message = f"kube-controller-manager has yet to delete these Pods of the old node: {names}"
+        return [to_problem(message)]
 
     wait = Wait(
         "the Pods of the old node to be deleted",
@@ -52,14 +65,41 @@ def wait_for_orphaned_pods(run: RunContext, name: str) -> Task[None]:
         interval=POLL_INTERVAL_S,
         node=name,
         code="old-pods-remain",
-        hint=Hint(
-            "check kube-controller-manager and the finalizers of these Pods, and run the same"
-            " command again; to list them, on the bootstrap node: ",
-            Command(f"kubectl get pods --all-namespaces --field-selector spec.nodeName={name}"),
-        ),
+        hint="resolve what keeps these Pods, and run the same command again",
     )
     notice = WaitNotice(run.progress, run.clock, name, StepName.REGISTER)
     yield from poll_problems(wait, notice.watch(find_problems), run.clock)
+
+
+def predict_remaining_pods(
+    kube: Kube, names: Collection[str], removed: str, clock: Clock
+) -> list[Problem]:
+    """Return a warning for each Pod that would hold up the new Node of one of these names.
+
+    ``removed`` names a node that the run removes first. That evicts its Pods, so that no webhook
+    for deletions sees them.
+    """
+    pods_by_node = request_each(partial(_list_workloads, kube), names, clock)
+    warnings = []
+    for name in names:
+        pods = pods_by_node.get(name, [])
+        for blocked in _find_undeletable(kube, pods, clock, is_evicted=name == removed):
+            message = Hint("the run will wait for a Pod of the old node. ", blocked.problem)
+            warnings.append(label_with_node("old-pods-remain", name, message))
+    return warnings
+
+
+def _find_undeletable(
+    kube: Kube, pods: Sequence[PodObject], clock: Clock, is_evicted: bool = False
+) -> list[BlockedPod]:
+    def try_deletion(pod_name: str) -> str | None:
+        path = "/api/v1/namespaces/{}/pods/{}".format(*pod_name.split("/"))
+        return find_rejection(kube, "DELETE", path, {"gracePeriodSeconds": 0})
+
+    names = [] if is_evicted else map(format_pod_name, pods)
+    rejections = request_each(try_deletion, names, clock)
+    explanations = (explain_deletion(pod, rejections.get(format_pod_name(pod))) for pod in pods)
+    return list(filter(None, explanations))
 
 
 def _list_workloads(kube: Kube, name: str) -> list[PodObject]:

@@ -10,6 +10,7 @@ from typing import Any, TypedDict
 
 
 class OwnerReference(TypedDict, total=False):
+    apiVersion: str
     kind: str
     name: str
     uid: str
@@ -152,6 +153,7 @@ class PodVolume(TypedDict, total=False):
 
 
 class ResourceRequirements(TypedDict, total=False):
+    limits: dict[str, str]
     requests: dict[str, str]
 
 
@@ -166,6 +168,7 @@ class Container(TypedDict, total=False):
     image: str
     command: list[str]
     args: list[str]
+    lifecycle: dict[str, object]
     ports: list[ContainerPort]
     resources: ResourceRequirements
     restartPolicy: str

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.workloads.placement import UNSCHEDULABLE_CODE
+from metalk8s_expand.cluster.workloads.recovery_rules import REJECTED_CODE
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.problems import Problem, load_problems, to_problem
 from metalk8s_expand.runs.reports.report import Report
@@ -25,7 +27,6 @@ PROXY_RESTART_CODE = "api-proxies-restart"
 EVEN_MEMBERS_CODE = "etcd-even-members"
 FINALIZERS_CODE = "node-has-finalizers"
 LAST_REGISTRY_CODE = "last-registry-node"
-UNSCHEDULABLE_CODE = "pods-unschedulable"
 VIRTUAL_IPS_CODE = "virtual-ips-move"
 # These announce what the run itself is about to do, so they are over however it ends.
 ANNOUNCEMENT_CODES = (DEAD_PEERS_CODE, DRAIN_CODE, PROXY_RESTART_CODE, VIRTUAL_IPS_CODE)
@@ -61,7 +62,10 @@ def list_current_notes(report: LoadedReport) -> list[Problem]:
 def _update_note(note: Problem, report: LoadedReport) -> Problem | None:
     """Return the note as it applies after the run, or None if it no longer does."""
     follow_up_codes = [task["code"] for task in report["follow_up"] if note.node in task["nodes"]]
-    if note.code in (*ANNOUNCEMENT_CODES, *follow_up_codes):
+    is_observed = note.code == REJECTED_CODE and any(
+        note.node in entry["nodes"] for entry in report["unrecovered_workloads"]
+    )
+    if is_observed or note.code in (*ANNOUNCEMENT_CODES, *follow_up_codes):
         return None
     if note.code == EVEN_MEMBERS_CODE:
         return _restate_even_members(note, report)

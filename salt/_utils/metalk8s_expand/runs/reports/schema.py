@@ -184,6 +184,8 @@ class LoadedReport(ReportData):
     cluster: ClusterChangeData
     # In the order in which they started.
     phases: list[PhaseData]
+    # The evicted workloads that lacked Pods at the end of the run.
+    unrecovered_workloads: list[Mapping[str, Any]]
     # When adding nodes: what the operator should do next.
     follow_up: list[FollowUpData]
     # When adding nodes: the nodes that already matched their entry in the pillar.
@@ -240,6 +242,7 @@ def load_report(stored: Mapping[str, Any]) -> LoadedReport:
             "after": _load_cluster_state(cluster.get("after")),
         },
         "phases": list(stored.get("phases") or ()),
+        "unrecovered_workloads": list(stored.get("unrecovered_workloads") or ()),
         "follow_up": list(stored.get("follow_up") or ()),
         "unchanged_nodes": _load_unchanged_nodes(stored, notes),
         "changes": list(stored.get("changes") or ()),

@@ -86,14 +86,21 @@ def test_empty_node_may_receive_pods_before_its_own_drain(cluster):
 
 
 @pytest.mark.parametrize("labels", [{}, {"disk": "hdd"}])
-def test_label_change_names_the_daemon_set_pods_that_need_it(cluster, labels):
+def test_label_change_names_the_pods_that_need_it(cluster, labels):
     cluster.declare_like("w-1", "w-1", labels={"disk": "ssd"})
     cluster.expand()
     start_pod(cluster, "web", nodeSelector={"disk": "ssd"})
     start_pod(cluster, "agent", "DaemonSet", nodeSelector={"disk": "ssd"})
+    term = {"matchExpressions": [{"key": "disk", "operator": "In", "values": ["ssd"]}]}
+    required = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}}
+    start_pod(cluster, "db", affinity={"nodeAffinity": required})
+    start_pod(cluster, "anywhere")
     cluster.declare_like("w-1", "w-1", labels=labels)
 
-    assert read_evictions(cluster.plan())["w-1"].endswith(": ns/agent")
+    plan = cluster.plan()
+
+    assert read_evictions(plan)["w-1"].endswith(": ns/agent, ns/db, ns/web")
+    assert "pods-unschedulable" in [each["code"] for each in plan["warning_details"]]
 
 
 def test_added_roles_and_their_taints_evict_nothing(cluster):

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from metalk8s_expand.operations.expansion.deferred import daemon_sets
 from metalk8s_expand.platform.hints import Command, Hint
-from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube, read_if_allowed
-from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, parse_timestamp
+from metalk8s_expand.platform.kubernetes.events import read_latest_events
+from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.sanitize import sanitize
 
-EVENTS_PATH = f"/api/v1/namespaces/{SYSTEM_NAMESPACE}/events"
-# The controller retries at least every 1000 seconds, so an older event is about something else.
-MAX_EVENT_AGE_S = 1200.0
 MAX_REASON_LENGTH = 500
 RETRY_ANNOTATION = "metalk8s-expand.scality.com/retried"
 
@@ -45,12 +42,10 @@ def read_reasons(kube: Kube, now: float) -> dict[str, str]:
 
 def read_messages(kube: Kube, kind: str, selector: str, now: float) -> dict[str, str]:
     """Return the message of the latest selected event of each object of a kind, by its name."""
-    query = {"fieldSelector": selector}
-    events = read_if_allowed(lambda: kube.list_all(EVENTS_PATH, query)) or []
     reasons = {}
-    for event in sorted(events, key=_read_time):
+    for event in read_latest_events(kube, SYSTEM_NAMESPACE, selector, now):
         subject = event.get("involvedObject") or {}
-        if subject.get("kind") == kind and now - _read_time(event) < MAX_EVENT_AGE_S:
+        if subject.get("kind") == kind:
             # A probe's output has several lines.
             message = " ".join(event.get("message", "").split())
             reasons[subject.get("name", "")] = sanitize(message, MAX_REASON_LENGTH)
@@ -68,8 +63,3 @@ def build_hint(now: float) -> Hint:
         ),
         "; then run the same command again",
     )
-
-
-def _read_time(event: JsonObject) -> float:
-    timestamp = event.get("lastTimestamp") or event.get("eventTime")
-    return parse_timestamp(timestamp) if timestamp else 0.0

@@ -37,6 +37,7 @@ from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.registration.blockers import find_unlabeled_member
 from metalk8s_expand.operations.registration.evictions import NodeUpdate, predict_evictions
+from metalk8s_expand.operations.registration.orphaned_pods import predict_remaining_pods
 from metalk8s_expand.operations.registration.ownership_record import LEGACY_CONFIG_MAP
 from metalk8s_expand.operations.registration.ownership_store import read_records
 from metalk8s_expand.platform.clock import Clock
@@ -162,16 +163,26 @@ def compute_plan(
 
     # These depend on the plan as a whole.
     entering = [each.name for each in nodes if each.has_step(StepName.UNCORDON)]
-    updated = [each for each in nodes if each.is_deployed and each.changes_node]
-    warnings += predict_evictions(
-        cluster.kube, [NodeUpdate(each.node, each.changes, each.drains_node) for each in updated]
-    )
+    warnings += _list_workload_warnings(cluster, snapshot, nodes, clock)
     warnings += dead_peers.list_warnings(dead_names, plan.pod_network)
     warnings += _list_pod_network_warnings(cluster, plan)
     warnings += pod_subnets.predict_shortage(cluster.kube, snapshot.nodes.values(), entering)
     plan = limit_to_master_capacity(cluster, plan, plan.deploying)
     _log_plan(plan)
     return replace(plan, warnings=tuple(warnings))
+
+
+def _list_workload_warnings(
+    cluster: ClusterContext, snapshot: ClusterSnapshot, nodes: Sequence[NodePlan], clock: Clock
+) -> list[Problem]:
+    """Warn about the Pods that the run stops, and about those that it would wait for in vain."""
+    updated = [each for each in nodes if each.is_deployed and each.changes_node]
+    updates = [NodeUpdate(each.node, each.changes, each.drains_node) for each in updated]
+    new_names = [each.name for each in nodes if each.steps and not each.is_registered]
+    return [
+        *predict_evictions(cluster.kube, updates, snapshot.nodes, clock),
+        *predict_remaining_pods(cluster.kube, new_names, snapshot.removed, clock),
+    ]
 
 
 def _find_blockers(

@@ -46,6 +46,9 @@ def run_final_checks(
             _wait_for_dns_rollout(run)
         is_due = verification.COREDNS in run.journal.record.pending_checks
         problems = wait_for_addons(run) if is_due else []
+        if expansion.deferred_work.has_restarted_dns:
+            with expansion.attempt("the check of CoreDNS's nodes"):
+                expansion.notes += coredns.find_shared_node(run.cluster.kube)
         pod_verification.verify_remaining_nodes(expansion, plan, names)
         expansion.pod_test.clean_up(run.stoppable_clock)
     return problems

@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping
 from typing import cast
 
 from metalk8s_expand.cluster.nodes.drain_rules import Claim
+from metalk8s_expand.cluster.workloads import owners
 from metalk8s_expand.operations.removal.drain.volumes import PersistentVolumeObject
 from metalk8s_expand.platform.errors import ConflictError, UnreachableError
 from metalk8s_expand.platform.kubernetes.client import Kube, drop_managed_fields, explain_forbidden
@@ -25,14 +26,12 @@ def list_pods(kube: Kube, node: str) -> list[PodObject]:
     return cast("list[PodObject]", pods)
 
 
-def list_unscheduled_pods(kube: Kube, namespace: str) -> list[PodObject]:
-    """Return the Pods that have no node. They only add detail, so an error yields none."""
-    # A read from etcd would scan the whole namespace.
-    query = {"fieldSelector": "spec.nodeName=", "resourceVersion": "0"}
+def list_replicas(kube: Kube, namespace: str, selector: str) -> list[PodObject]:
+    """Return the selected Pods. They only add detail, so an error yields none."""
     try:
-        return kube.pods(namespace, query)
+        return owners.list_pods(kube, namespace, selector)
     except UnreachableError as error:
-        log.debug("cannot list the unscheduled Pods: %s", error.message)
+        log.debug("cannot list the replicas of a Pod: %s", error.message)
         return []
 
 

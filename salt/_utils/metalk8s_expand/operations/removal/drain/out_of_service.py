@@ -18,6 +18,7 @@ from metalk8s_expand.platform.kubernetes.types import PodObject
 from metalk8s_expand.runs.output.step_messages import NOTHING_TO_DO
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.steps import StepName
+from metalk8s_expand.runs.workloads import watch_workloads
 
 # If their eviction fails, the Pods wait for garbage collection, which runs every 20 seconds.
 PODS_TIMEOUT_S = 45.0
@@ -26,6 +27,8 @@ PODS_TIMEOUT_S = 45.0
 def mark_out_of_service(removal: Removal, step: StepName = StepName.OUT_OF_SERVICE) -> Task[str]:
     """Taint the Node, and wait until its workloads can start elsewhere."""
     volumes = removal.batch.attachments.read().get(removal.name, [])
+    if step is StepName.OUT_OF_SERVICE:
+        watch_workloads(removal.run, removal.inventory.pods)
     limit = conflicts.TimeLimit(safety_checks.CHECK_TIMEOUT_S, removal.run.clock)
     if not conflicts.retry_on_conflict(lambda: _add_taint(removal), limit):
         return NOTHING_TO_DO

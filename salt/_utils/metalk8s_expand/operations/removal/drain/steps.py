@@ -21,6 +21,7 @@ from metalk8s_expand.cluster.nodes.drain_rules import (
 from metalk8s_expand.cluster.nodes.termination import is_terminating
 from metalk8s_expand.cluster.workloads import blocked_pods
 from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod, Cause, compute_grace_left_s
+from metalk8s_expand.cluster.workloads.dns import DnsDecision
 from metalk8s_expand.cluster.workloads.eviction import UNFINISHED, EvictionResult, Evictions
 from metalk8s_expand.operations.removal.drain import api
 from metalk8s_expand.operations.removal.drain.api import list_pods
@@ -40,6 +41,7 @@ from metalk8s_expand.platform.problems import GENERAL_CODE, Problem, label_with_
 from metalk8s_expand.runs.output.step_messages import NOTHING_TO_DO
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.steps import StepName
+from metalk8s_expand.runs.workloads import announce_stuck_workloads, watch_workloads
 
 log = logging.getLogger(__name__)
 
@@ -105,6 +107,7 @@ def drain_node(removal: Removal) -> Task[str]:
         raise
     finally:
         drain.stop_evicting()
+    announce_stuck_workloads(removal.run, removal.name, drain.selected.values())
     removal.batch.notes += drain.describe_remaining_pods()
     removal.undrained_pods = set(map(get_pod_identity, drain.pods))
     # If the kubelet could not stop some Pods, their volumes stay mounted until the host is reset.
@@ -194,15 +197,17 @@ def _explain_rejections(
     kube: Kube, results: Sequence[tuple[PodObject, EvictionResult]]
 ) -> dict[str, BlockedPod]:
     """Explain each failed eviction, by the Pod's UID."""
-    list_unscheduled = cache(partial(api.list_unscheduled_pods, kube))
+    list_replicas = cache(partial(api.list_replicas, kube))
     rejections = {}
     for pod, result in results:
         if not result.failed:
             continue
         blocked = blocked_pods.explain_rejection(pod, result.status, result.message)
         if blocked.cause is Cause.DISRUPTION_BUDGET:
-            unscheduled = list_unscheduled(pod["metadata"]["namespace"])
-            blocked = blocked_pods.add_scheduler_reason(blocked, pod, unscheduled)
+            replicas = list_replicas(
+                pod["metadata"]["namespace"], blocked_pods.select_replicas(pod)
+            )
+            blocked = blocked_pods.explain_budget(blocked, pod, replicas)
         rejections[get_pod_identity(pod)] = blocked
     return rejections
 
@@ -235,6 +240,9 @@ class _Drain:
         self._selections_left = 2
         self._next_eviction = self._clock.monotonic()
         self._deadline = self._clock.monotonic() + removal.options.drain_timeout_s
+        # The last replica of CoreDNS waits no longer, so that it still leaves in time.
+        self._dns_deadline = self._deadline - removal.options.drain_timeout_s / 2
+        self._dns = DnsDecision([], [])
         # The requests that have not all completed yet.
         self._evictions: Evictions | None = None
         # Why the last eviction of a Pod was rejected, by UID.
@@ -335,6 +343,7 @@ class _Drain:
             if get_pod_identity(pod) not in self.selected and not is_persistent_replacement(pod)
         ]
         _ensure_evictable(self._removal, new_pods)
+        watch_workloads(self._removal.run, new_pods)
         self.selected.update({get_pod_identity(pod): pod for pod in new_pods})
         log.debug("selected %d more Pods for eviction", len(new_pods))
         self._selections_left -= 1
@@ -373,6 +382,10 @@ class _Drain:
         if self._evictions is None:
             if not pods or not self._next_eviction <= now < self._deadline:
                 return
+            self._dns = self._removal.run.dns.decide(self._kube, pods, now)
+            if now >= self._dns_deadline:
+                self._dns = DnsDecision([], [])
+            pods = [pod for pod in pods if pod not in self._dns.held]
             self._ensure_may_evict()
             self._evictions = Evictions(self._kube, pods)
             block_until += MAX_EVICTION_BLOCK_S
@@ -383,13 +396,19 @@ class _Drain:
 
         is_complete = self._evictions.wait(may_wait)
         results = [each for each in self._evictions.results if each[1] is not UNFINISHED]
-        for pod, _ in results:
+        for pod, result in results:
             self._rejections.pop(get_pod_identity(pod), None)
+            if result.failed:
+                self._removal.run.dns.keep(pod)
         self._rejections |= _explain_rejections(self._kube, results)
         if is_complete:
             self._evictions.close()
             self._evictions = None
-            self._next_eviction = self._clock.monotonic() + EVICTION_RETRY_INTERVAL_S
+            has_failed = any(result.failed for _, result in results)
+            pause = (
+                POLL_INTERVAL_S if self._dns.held and not has_failed else EVICTION_RETRY_INTERVAL_S
+            )
+            self._next_eviction = self._clock.monotonic() + pause
 
     def _ensure_may_evict(self) -> None:
         """Raise an error if the operator has asked the run to stop, or if it has lost its lock."""
@@ -408,13 +427,18 @@ class _Drain:
 
     def _report_progress(self, pending_count: int) -> None:
         message = f"waiting for {pending_count} of {format_count(len(self.selected), 'Pod')}"
-        # A Pod within its grace period is normal, and its countdown would flood the log.
-        unusual = [blocked for blocked in self.blocked if blocked.cause is not Cause.GRACE_PERIOD]
+        # A Pod that shuts down is normal, unless it may outlast the drain.
+        time_left_s = self._deadline - self._clock.monotonic()
+        unusual = [blocked for blocked in self.blocked if blocked.wait_s > time_left_s]
         if unusual:
             message += f": {unusual[0]}"
             if unusual[0].cause not in self._announced_causes:
                 self._announced_causes.add(unusual[0].cause)
                 self._removal.run.progress(self._removal.name, StepName.DRAIN, message)
+        elif self._dns.held:
+            message = self._dns.reason
+        elif self.blocked:
+            message += f": Pod {self.blocked[0].pod}: {self.blocked[0].detail}"
         self._notice.update(message)
         self._removal.run.ensure_not_stopped()
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.hosts.verdict import Identity
 from metalk8s_expand.cluster.nodes import drain_rules
-from metalk8s_expand.cluster.workloads.placement import CAUSES
+from metalk8s_expand.cluster.workloads.placement import describe_unschedulable
 from metalk8s_expand.deployments.interface.departure import Outcome
 from metalk8s_expand.operations.registration.evictions import EVICTION_CODE
 from metalk8s_expand.operations.removal.planning.blockers import (
@@ -115,7 +115,7 @@ def _collect_warnings(inventory: NodeInventory, request: RemovalRequest) -> Iter
             message = f"the host of {name} could not be checked, and may not be wiped: "
             yield to_problem(Hint(message, reason))
         return
-    yield from _warn_about_unschedulable_pods(inventory)
+    yield from describe_unschedulable(inventory.unschedulable_pods)
     if inventory.finalizers:
         finalizers = sanitize(", ".join(inventory.finalizers))
         yield Problem(
@@ -175,15 +175,3 @@ def _warn_about_kept_data(inventory: NodeInventory) -> Iterator[Problem]:
             f"if a deployment of {inventory.name} was started on the machine at its address, delete"
             f" salt-ssh's copy of the pillar there: {format_first_names(report.salt_ssh_paths)}",
         )
-
-
-def _warn_about_unschedulable_pods(inventory: NodeInventory) -> Iterator[Problem]:
-    for cause, explanation in CAUSES.items():
-        pods = [entry["pod"] for entry in inventory.unschedulable_pods if entry["cause"] == cause]
-        if pods:
-            yield Problem(
-                "pods-unschedulable",
-                f"no other node can take these Pods, because {explanation}:"
-                f" {format_first_names(pods)}. They stay Pending until a suitable node joins, or"
-                " you change their workloads",
-            )

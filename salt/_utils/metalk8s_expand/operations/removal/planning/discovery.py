@@ -25,6 +25,7 @@ from metalk8s_expand.cluster.nodes.node_addresses import (
     list_etcd_nodes,
     list_internal_ips,
 )
+from metalk8s_expand.cluster.workloads.admission import predict_rejections
 from metalk8s_expand.cluster.workloads.placement import find_unschedulable
 from metalk8s_expand.deployments.cluster_wide.removal import HOST_FILES, inspect_add_ons
 from metalk8s_expand.operations.queue import store as queue_store
@@ -71,7 +72,7 @@ def discover_nodes(
 
     if known := [inventory for inventory in inventories if inventory.is_known]:
         remaining_nodes = select_remaining(nodes, request)
-        known = _add_pods(cluster.kube, request, known, remaining_nodes)
+        known = _add_pods(cluster.kube, request, known, remaining_nodes, clock)
         known = storage.add_pinned_volumes(cluster.kube, known, remaining_nodes)
         departing = [inventory.as_departing_node(request.options.force) for inventory in known]
         add_ons = inspect_add_ons(cluster, departing, remaining_nodes, request.outcome)
@@ -156,10 +157,12 @@ def _add_pods(
     request: RemovalRequest,
     inventories: Sequence[NodeInventory],
     remaining_nodes: Sequence[NodeObject],
+    clock: Clock,
 ) -> list[NodeInventory]:
     """Add each node's Pods. Those of all the nodes compete for the room that remains."""
     pods_by_node = {inventory.name: list_pods(kube, inventory.name) for inventory in inventories}
     all_pods = [pod for pods in pods_by_node.values() for pod in pods]
+    rejections = predict_rejections(kube, all_pods, clock)
     if request.replacement and request.reuses_name:
         # Pods pinned to this name will run on the new node, so they need no room elsewhere.
         all_pods = [pod for pod in all_pods if not arrival.is_pinned(pod, request.replacement.new)]
@@ -171,6 +174,7 @@ def _add_pods(
         return replace(
             inventory,
             pods=tuple(pods),
+            warnings=tuple(each for each in rejections if each.node == inventory.name),
             unschedulable_pods=tuple(entry for entry in unschedulable if entry["pod"] in names),
             local_claims=storage.find_local_claims(kube, inventory, pods, lambda: remaining_nodes),
         )

@@ -61,7 +61,7 @@ def add_pinned_volumes(
             raise
         reason = join_hints([error.message, error.hint])
         warning = to_problem(Hint("only volumes in use by its Pods were checked: ", reason))
-        return [replace(inventory, warnings=(warning,)) for inventory in inventories]
+        return [replace(each, warnings=(*each.warnings, warning)) for each in inventories]
     return [
         replace(inventory, pinned_volumes=tuple(_find_pinned(volumes, inventory, remaining_nodes)))
         for inventory in inventories

@@ -177,7 +177,7 @@ def test_overlapping_budgets_end_the_drain_once_the_other_pods_have_left(cluster
     assert causes(report) == {"ns/web": "overlapping-budgets"}
 
 
-def test_progress_names_a_blocked_pod_but_not_one_that_is_shutting_down(cluster):
+def test_progress_names_a_blocked_pod_at_once_and_one_that_is_shutting_down_later(cluster):
     cluster.kube.shutdown_s["web"] = 20
     add_pod(cluster, "strict")
     cluster.kube.rejections["strict"] = BUDGET
@@ -190,7 +190,7 @@ def test_progress_names_a_blocked_pod_but_not_one_that_is_shutting_down(cluster)
     ]
     assert [("ns/strict" in line, "ns/web" in line) for line in lines] == [
         (True, False),
-        (False, False),
+        (False, True),
     ]
 
 

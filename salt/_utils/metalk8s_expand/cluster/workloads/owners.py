@@ -1,0 +1,149 @@
+"""Read the controllers of Pods, of any kind, with a bounded number of requests for each."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from concurrent import futures
+from typing import Any, NamedTuple, TypeVar
+
+from metalk8s_expand.cluster.nodes import drain_rules
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.errors import ExpandError
+from metalk8s_expand.platform.kubernetes.api import JsonObject
+from metalk8s_expand.platform.kubernetes.client import Kube, read_if_allowed
+from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_metadata
+from metalk8s_expand.platform.kubernetes.types import PodObject
+from metalk8s_expand.platform.sanitize import sanitize
+
+log = logging.getLogger(__name__)
+
+Key = TypeVar("Key", bound=Hashable)
+Result = TypeVar("Result")
+
+MAX_PARALLEL_REQUESTS = 8
+# After this many failed or slow requests, the others are skipped: a check must not delay a run.
+MAX_SETBACKS = 8
+SLOW_REQUEST_S = 2.0
+_PATH_SEGMENT = re.compile(r"[A-Za-z0-9][A-Za-z0-9.:_-]{0,252}")
+
+
+class Owner(NamedTuple):
+    """The controller of a Pod."""
+
+    namespace: str
+    api_version: str
+    kind: str
+    name: str
+    uid: str
+
+
+class Workload(NamedTuple):
+    """What the operator manages: the owner, or the Deployment of a ReplicaSet."""
+
+    kind: str
+    namespace: str
+    name: str
+
+    def __str__(self) -> str:
+        return f"{self.kind} {self.namespace}/{self.name}"
+
+
+def find_owner(pod: PodObject) -> Owner | None:
+    if not (controller := drain_rules.find_controller(pod)):
+        return None
+    fields = (controller.get(key) or "" for key in ("apiVersion", "kind", "name", "uid"))
+    return Owner(pod["metadata"]["namespace"], *map(str, fields))
+
+
+def group_by_owner(pods: Iterable[PodObject]) -> dict[Owner, list[PodObject]]:
+    """Group those of the Pods that a controller should replace on another node."""
+    groups: dict[Owner, list[PodObject]] = {}
+    for pod in drain_rules.select_pods_to_evict(pods):
+        if not drain_rules.has_finished(pod) and (owner := find_owner(pod)):
+            groups.setdefault(owner, []).append(pod)
+    return groups
+
+
+def read_owner(kube: Kube, owner: Owner) -> JsonObject | None:
+    """Return the object. It is None if it is deleted, and empty if the master cannot read it."""
+    path = _locate(kube, owner)
+    found = read_if_allowed(lambda: [kube.get(path)]) if path else None
+    if not found:
+        return {}
+    [obj] = found
+    metadata = get_metadata(obj or {})
+    is_deleted = metadata.get("uid") != owner.uid or "deletionTimestamp" in metadata
+    return None if is_deleted else obj
+
+
+def _locate(kube: Kube, owner: Owner) -> str | None:
+    # Whoever creates a Pod can write anything into its owner reference.
+    segments = [*owner.api_version.split("/", 1), owner.kind, owner.name]
+    if not all(map(_PATH_SEGMENT.fullmatch, segments)):
+        return None
+    root = f"/apis/{owner.api_version}" if "/" in owner.api_version else "/api/v1"
+    resource: Mapping[str, Any] = {"name": f"{owner.kind.lower()}s", "namespaced": True}
+    # Only a custom resource has a dot in its group, and may have any plural or scope.
+    if "." in owner.api_version:
+        served = (kube.get(root) or {}).get("resources") or ()
+        matches = (each for each in served if each["kind"] == owner.kind)
+        resource = next((each for each in matches if "/" not in each["name"]), {})
+    if not resource:
+        return None
+    scope = f"/namespaces/{owner.namespace}" if resource["namespaced"] else ""
+    return f"{root}{scope}/{resource['name']}/{owner.name}"
+
+
+def name_workload(owner: Owner, obj: JsonObject | None) -> Workload:
+    kind, name = owner.kind, owner.name
+    for parent in get_metadata(obj or {}).get("ownerReferences") or ():
+        if kind == "ReplicaSet" and parent.get("controller"):
+            kind, name = parent["kind"], parent["name"]
+    return Workload(sanitize(kind), owner.namespace, sanitize(name))
+
+
+def build_selector(obj: JsonObject | None, pod: PodObject) -> str:
+    """Return a label selector that matches at least the Pods of this Pod's owner."""
+    selector = get_spec(obj).get("selector")
+    labels = selector.get("matchLabels", selector) if isinstance(selector, dict) else None
+    if not isinstance(labels, dict):
+        return ""
+    # The field of a custom resource may select something else.
+    return ",".join(
+        f"{key}={value}" for key, value in get_labels(pod).items() if labels.get(key) == value
+    )
+
+
+def get_spec(obj: JsonObject | None) -> JsonObject:
+    spec = (obj or {}).get("spec")
+    return spec if isinstance(spec, dict) else {}
+
+
+def list_pods(kube: Kube, namespace: str, selector: str) -> list[PodObject]:
+    """Return the selected Pods from the API server's cache. etcd would scan the namespace."""
+    return kube.pods(namespace, {"labelSelector": selector, "resourceVersion": "0"})
+
+
+def request_each(
+    request: Callable[[Key], Result], keys: Iterable[Key], clock: Clock
+) -> dict[Key, Result]:
+    """Call ``request`` for each key, in parallel. A key is left out if the API cannot respond."""
+    results: dict[Key, Result] = {}
+    setbacks: list[Key] = []
+
+    def call(key: Key) -> None:
+        if len(setbacks) >= MAX_SETBACKS:
+            return
+        started = clock.monotonic()
+        try:
+            results[key] = request(key)
+        except ExpandError as error:
+            log.debug("cannot read about a workload: %s", error.message)
+        if key not in results or clock.monotonic() - started > SLOW_REQUEST_S:
+            setbacks.append(key)
+
+    with futures.ThreadPoolExecutor(MAX_PARALLEL_REQUESTS, thread_name_prefix="owners") as pool:
+        list(pool.map(call, dict.fromkeys(keys)))
+    return results
