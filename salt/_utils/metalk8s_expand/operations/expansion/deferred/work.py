@@ -176,9 +176,19 @@ class DeferredWorkRunner:
         )
         run = self.run
         notice = WaitNotice(run.progress, run.clock, name, StepName.VERIFY)
-        find_problems = notice.watch(lambda: self._find_problems(name))
+        rejections: list[Problem] = []
+        events_due_at = run.clock.monotonic() + EVENT_POLL_INTERVAL_S
+
+        def find_problems() -> list[Problem]:
+            nonlocal rejections, events_due_at
+            problems = self._find_problems(name)
+            if problems and run.clock.monotonic() >= events_due_at:
+                rejections = rejected_pods.find_rejections(run.cluster.kube, name, run.clock.now())
+                events_due_at = run.clock.monotonic() + EVENT_POLL_INTERVAL_S
+            return (rejections or problems) if problems else []
+
         try:
-            yield from poll_problems(wait, find_problems, run.clock)
+            yield from poll_problems(wait, notice.watch(find_problems), run.clock)
         except (DeadlineError, DeployError):
             yield from self._wait_for_admission(name, timeout=0.0)
             raise
