@@ -679,6 +679,6 @@ MEANINGS = {
     "voter-restart-unsafe": "The deployment may restart an etcd voter that the quorum needs.",
     "workload-not-recovered": "An evicted workload lacks Pods, for the quoted reason.",
     "workload-starting": "The new Pods of an evicted workload are not Ready yet.",
-    "workload-will-not-return": "The API would reject the new Pods of a workload to be evicted.",
+    "workload-will-not-return": "A workload would get no new Pods after its eviction.",
     "wrong-kubelet-version": "The node runs another kubelet version than its saltenv's.",
 }

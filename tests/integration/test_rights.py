@@ -326,7 +326,7 @@ def empty(admin: Kube, kube: Kube) -> None:
     assert kube.get(calico.BGP_CONFIGURATION) is None
     assert rejected_pods.read_reasons(kube, now=0) == {}
     for group, kind in (("apps", "ReplicaSet"), ("apps", "StatefulSet"), ("batch", "Job")):
-        assert read_owner(kube, Owner("default", f"{group}/v1", kind, "deleted", "u")) is None
+        assert read_owner(kube, Owner("default", f"{group}/v1", kind, "deleted")) is None
     assert kube.delete_node("leaving", uid)
 
 

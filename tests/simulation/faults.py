@@ -125,12 +125,15 @@ class Process:
         if self._is_traced and not self.hit and self._reaches_fault(request, is_change, is_remote):
             self.hit = request
             self._inject(request, serve)
+        is_parallel = all(each.endswith("/eviction") for each in (request, self.last_request or ""))
         self._requests.add(request)
         self.last_request = request
         if not self.fault_moment or self.blind_spot_end:
             return serve()
-        # The deletion of a minion key and the wipe of its host are one action.
-        if len(self._cluster.events) > self.fault_moment.events and not request.endswith("retire"):
+        # The deletion of a minion key and the wipe of its host are one action. So are the evictions
+        # that a drain sends in parallel.
+        is_same_action = request.endswith("retire") or is_parallel
+        if len(self._cluster.events) > self.fault_moment.events and not is_same_action:
             self.end_blind_spot()
         try:
             return serve()

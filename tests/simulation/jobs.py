@@ -206,7 +206,7 @@ class MetalK8sDeployment(Job):
             entry = {"manager": cordon.METALK8S_MANAGER, "fieldsV1": fields}
             node["metadata"].setdefault("managedFields", []).append(entry)
         if self.drains:
-            self.cluster.replica_sets.drain(self.node)
+            self.cluster.replica_sets.drain(self.node, self.started)
 
     def _add_voter(self):
         if self.cluster.etcd.find(self.machine.address) is None:

@@ -95,8 +95,9 @@ class ReplicaSets:
         if name == DNS and others and is_last and has_kubelet and self._find_node(name, node):
             self._cluster.workloads.incidents.append(Incident(NO_DNS, node, "drained, and"))
 
-    def drain(self, node):
-        """Do what the drain in MetalK8s's deployment does."""
+    def drain(self, node, started):
+        """Do what the drain in MetalK8s's deployment does, whose job has ``started`` at this time."""
+        evicted = set(self.evicted)
         for name in self.sets:
             for pod in self.list_pods(name):
                 if pod["spec"]["nodeName"] == node:
@@ -105,6 +106,9 @@ class ReplicaSets:
                     self._kube._delete(
                         f"{PODS.format(metadata['namespace'])}/{metadata['name']}", {}
                     )
+        # No run answers for the job of a killed one.
+        if started < self._cluster.called_at:
+            self.evicted = evicted
 
     def settle(self):
         for name, each in self.sets.items():
@@ -119,9 +123,9 @@ class ReplicaSets:
                     self._advance(name, pod)
 
     def _report_failure(self, obj):
-        """Only a ReplicaSet has a condition for this. Other controllers send an event."""
+        """Only these two kinds have a condition for this. Other controllers send an event."""
         failure = {"reason": "FailedCreate", "message": QUOTA}
-        if obj["kind"] == "ReplicaSet":
+        if obj["kind"] in ("ReplicaSet", "Deployment"):
             obj["status"] = {
                 "conditions": [{"type": "ReplicaFailure", "status": "True", **failure}]
             }
@@ -164,13 +168,19 @@ class ReplicaSets:
         self._generations[name] += 1
         pod_name = f"{name}-{self._generations[name]}"
         owner = {key: obj[key] for key in ("apiVersion", "kind")}
+        labels = dict(obj["spec"]["template"]["metadata"]["labels"])
+        owner["name"] = name
+        if obj["kind"] == "Deployment":
+            # Each Pod has another revision, as in a rollout.
+            labels["pod-template-hash"] = revision = f"r{self._generations[name]}"
+            owner.update(kind="ReplicaSet", name=f"{name}-{revision}")
         metadata = {
             "name": pod_name,
             "generateName": f"{name}-",
             "namespace": obj["metadata"]["namespace"],
             "uid": f"uid-{pod_name}",
-            "labels": dict(obj["spec"]["template"]["metadata"]["labels"]),
-            "ownerReferences": [{**owner, "name": name, "uid": f"uid-{name}", "controller": True}],
+            "labels": labels,
+            "ownerReferences": [{**owner, "uid": f"uid-{name}", "controller": True}],
         }
         pod = {"metadata": metadata, "status": {"phase": "Pending"}}
         self._kube.put_pod(pod, node)

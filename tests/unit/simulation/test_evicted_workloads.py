@@ -5,6 +5,7 @@ from collections import Counter
 import pytest
 
 from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
 from metalk8s_expand.runs.journal.reader import read_journal
 from tests.fakes.pods import pod
 from tests.simulation import situations
@@ -16,6 +17,7 @@ pytestmark = pytest.mark.heavy
 REASONS = {"rejected": QUOTA, "no room": NO_ROOM, "no image": NO_IMAGE}
 KINDS = {
     "ReplicaSet": {},
+    "Deployment": {"plural": "deployments"},
     "StatefulSet": {"plural": "statefulsets"},
     "Proxy": {"group": "example.com", "plural": "proxies"},
 }
@@ -60,16 +62,13 @@ def test_report_names_the_workload_with_its_cause(operator, cluster, kind, fault
 def test_every_drain_is_predicted_and_checked(operator, cluster, command):
     if command.startswith("replace"):
         cluster.declare_like("w-1", "w-1", address=SPARE_ADDRESS)
-    owner = cluster.replica_sets.start("shop", "w-1", fault="rejected")
-    owner["metadata"]["ownerReferences"] = [
-        {"kind": "Deployment", "name": "shop", "controller": True}
-    ]
+    cluster.replica_sets.start("shop", "w-1", fault="rejected")
 
     outcome = operator.run(command)
 
     assert "workload-will-not-return" in [each["code"] for each in outcome.preview.remarks]
     [entry] = outcome.report["unrecovered_workloads"]
-    assert (outcome.exit_code, entry["kind"], entry["name"]) == (0, "Deployment", "shop")
+    assert (outcome.exit_code, entry["name"]) == (0, "shop")
 
 
 def test_forced_removal_checks_the_released_workloads(operator, cluster):
@@ -93,7 +92,7 @@ def test_warning_is_printed_before_the_host_is_wiped(cluster):
     assert first == sorted(first)
 
 
-def test_failed_drain_only_names_what_it_has_evicted(cluster):
+def test_failed_drain_names_what_it_has_evicted_and_so_does_the_next(cluster):
     cluster.replica_sets.start("shop", "w-1", fault="no room")
     cluster.replica_sets.start("guarded", "w-1", fault="no image")
     cluster.kube.pods_by_name["guarded-1"]["status"]["conditions"] = []
@@ -101,7 +100,74 @@ def test_failed_drain_only_names_what_it_has_evicted(cluster):
 
     report = cluster.remove("w-1", drain_timeout_s=20)
 
+    cluster.kube.rejections.clear()
+    repeated = cluster.remove("w-1")
+
     assert (report["retcode"], read_states(report)) == (7, {"shop": "unschedulable"})
+    assert read_states(repeated) == {"shop": "unschedulable", "guarded": "failing"}
+
+
+def test_sibling_that_becomes_ready_replaces_no_pod(cluster):
+    cluster.replica_sets.start("shop", "w-1", "cp-1", fault="no room")
+    sibling = cluster.kube.pods_by_name["shop-2"]
+    ready, sibling["status"] = sibling["status"], {}
+    cluster.kube.on_eviction = lambda name: sibling.update(status=ready)
+
+    assert read_states(cluster.remove("w-1")) == {"shop": "unschedulable"}
+
+
+def test_pod_that_returns_to_the_departing_node_has_not_recovered(cluster):
+    cluster.replica_sets.start("shop", "w-1")
+    cluster.replica_sets._find_node = lambda name: "w-1"
+
+    assert read_states(cluster.remove("w-1")) == {"shop": "unschedulable"}
+
+
+def running(**status):
+    return {"containerStatuses": [{"name": "main", "state": {"running": {}}, **status}]}
+
+
+@pytest.mark.parametrize(
+    ("node", "status", "event", "state"),
+    [
+        ("cp-1", running(), ("Unhealthy", "Readiness probe failed: hunter2"), "starting"),
+        ("cp-1", running(lastState={"terminated": {"exitCode": 1}}), None, "failing"),
+        ("cp-1", {}, ("FailedMount", "secret not found"), "failing"),
+        ("cp-1", {}, ("FailedAttachVolume", "Multi-Attach error for volume"), "starting"),
+        ("cp-1", {}, ("FailedScheduling", "no room"), "starting"),
+        ("cp-1", {"phase": "Failed", "reason": "OutOfcpu"}, None, "failing"),
+        ("", {"nominatedNodeName": "cp-1"}, None, "starting"),
+        ("", {}, None, "unschedulable"),
+    ],
+)
+def test_state_follows_from_the_new_pod_and_its_events(cluster, node, status, event, state):
+    cluster.replica_sets.start("shop", "w-1", fault="controller down")
+    cluster.replica_sets._advance = lambda name, pod: None
+    cluster.kube.on_eviction = lambda name: name == "shop-1" and create()
+
+    def create():
+        cluster.replica_sets._create_pod("shop", node)["status"] = status
+
+    if event:
+        now = format_micro_time(cluster.clock.now())
+        body = {"type": "Warning", "reason": event[0], "message": event[1], "lastTimestamp": now}
+        subject = {"metadata": {"name": "e"}, "involvedObject": {"uid": "uid-shop-2"}}
+        cluster.kube.put("/api/v1/namespaces/ns/events", {**body, **subject})
+
+    report = cluster.remove("w-1")
+
+    assert read_states(report) == {"shop": state}
+    assert "hunter2" not in str(report)
+
+
+@pytest.mark.parametrize("limit", [0, 1])
+def test_plan_warns_about_a_job_without_retries(cluster, limit):
+    job = cluster.replica_sets.start("job", "w-1", kind="Job", group="batch", plural="jobs")
+    job["spec"]["backoffLimit"] = limit
+
+    plan = cluster.remove("w-1", dry_run=True)
+
+    assert ("workload-will-not-return" in list_codes(plan)) == (limit == 0)
 
 
 def test_replica_that_was_already_broken_is_not_blamed_on_the_drain(cluster):
@@ -117,8 +183,9 @@ def test_replica_that_was_already_broken_is_not_blamed_on_the_drain(cluster):
     "change",
     [
         {"spec": {"replicas": 0}},
+        {"spec": {"suspend": True}},
         {"status": {"conditions": [{"type": "Complete", "status": "True"}]}},
-        {"metadata": {"name": "shop", "namespace": "ns", "uid": "another"}},
+        {"metadata": {"name": "shop", "namespace": "ns", "deletionTimestamp": "now"}},
     ],
 )
 def test_owner_that_wants_no_more_pods_is_not_named(cluster, change):
@@ -161,6 +228,7 @@ def test_slow_start_holds_nothing_up_and_a_stuck_workload_only_seconds(operator)
         ((403, OVER_QUOTA.format("limits.memory", "1Gi", "2Gi")), True),
         ((403, "exceeded quota: q, requested: pods=1, used: pods=2, limited: pods=2"), False),
         ((403, 'User "m" cannot create resource "pods" in API group ""'), False),
+        ((404, 'pods "cert-manager-webhook-x" not found'), False),
         ((500, "etcdserver: leader changed"), False),
         ((500, 'failed calling webhook "a.b"'), True),
     ],
@@ -188,7 +256,7 @@ def test_requests_for_each_of_100_owners_are_bounded(cluster, fault):
     report = cluster.remove("w-1")
 
     assert len(report["unrecovered_workloads"]) == (100 if fault else 0)
-    assert requests[True] <= 100 * (16 if fault else 7) + 20
+    assert requests[True] <= 100 * (11 if fault else 7) + 20
 
 
 class TestDns:

@@ -10,11 +10,14 @@ from metalk8s_expand.cluster.workloads.recovery_rules import (
 )
 from metalk8s_expand.cluster.workloads.replicas import State
 from metalk8s_expand.platform.kubernetes.types import PodObject
+from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.reports.schema import load_report
 
 # How long the controllers and the scheduler get to react to the run's last change.
 SETTLE_S = 3.0
-POLL_INTERVAL_S = 1.0
+# How far back to look for the last attempt.
+MAX_REPORTS = 10
 
 
 def watch_workloads(run: RunContext, pods: Collection[PodObject]) -> None:
@@ -31,16 +34,27 @@ def announce_stuck_workloads(run: RunContext, node: str, pods: Collection[PodObj
             run.progress(node, "warning", describe_workload(entry).message)
 
 
+def resume_workloads(run: RunContext, names: Collection[str]) -> None:
+    """Watch the workloads that the last attempt to remove these nodes has left unrecovered."""
+    pending = set(names)
+    for path in reversed(cache.list_reports(run.cluster.opts)[-MAX_REPORTS:] if pending else []):
+        report = load_report(cache.load_report(path) or {})
+        tried = pending.intersection(node["name"] for node in report["nodes"])
+        pending -= tried
+        if entries := [
+            each for each in report["unrecovered_workloads"] if tried & {*each["nodes"]}
+        ]:
+            with run.keep_alive():
+                run.workloads.resume(run.cluster.kube, entries, run.base_clock)
+
+
 def find_unrecovered_workloads(run: RunContext) -> list[UnrecoveredWorkloadData]:
     """Return the workloads that lack Pods at the end of a run. A slow start is not waited for."""
-    clock = run.base_clock
-    deadline = clock.monotonic() + SETTLE_S
-    while True:
+    entries = _find_unrecovered(run)
+    if any(map(_is_stuck, entries)) and not run.stop_requested():
+        run.base_clock.sleep(SETTLE_S)
         entries = _find_unrecovered(run)
-        is_late = clock.monotonic() + POLL_INTERVAL_S > deadline
-        if is_late or run.stop_requested() or not any(map(_is_stuck, entries)):
-            return entries
-        clock.sleep(POLL_INTERVAL_S)
+    return entries
 
 
 def _find_unrecovered(

@@ -48,6 +48,8 @@ def _explain_failure(container: ContainerStatus) -> str:
             if is_looping
             else f"exited {outcome}"
         )
+    if waiting.get("reason") == "PostStartHookError":
+        return "does not start: its postStart hook has failed"
     if waiting.get("message"):
         return f"does not start: {waiting.get('reason')}: {waiting['message']}"
     return ""

@@ -18,7 +18,7 @@ from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.dry_run import find_rejection
-from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_labels, get_name
 from metalk8s_expand.platform.kubernetes.quantities import parse_resources
 from metalk8s_expand.platform.kubernetes.types import PodObject
 from metalk8s_expand.platform.problems import Problem, label_with_node
@@ -28,16 +28,17 @@ _QUOTA_AMOUNTS = re.compile(r"requested: (\S+), used: (\S+), limited: (\S+)")
 
 
 def predict_rejections(kube: Kube, pods: Iterable[PodObject], clock: Clock) -> list[Problem]:
-    """Return a warning for each node and workload whose replacement the API would reject."""
+    """Return a warning for each node and workload that would get no new Pod."""
     groups = owners.group_by_owner(pod for pod in pods if not is_terminating(pod))
 
     def predict(owner: Owner) -> str | None:
         obj = owners.read_owner(kube, owner)
+        if owner.kind == "Job" and obj and _exhausts_retries(obj, len(groups[owner])):
+            return f"{owner} will not come back, because the eviction exceeds its backoffLimit"
         reason = try_replacement(kube, owner, obj, groups[owner][0])
         if not reason or (QUOTA_MARKER in reason and _frees_enough(reason, groups[owner])):
             return None
-        workload = owners.name_workload(owner, obj)
-        return f"{workload} will not come back, because the API rejects its new Pods: {reason}"
+        return f"{owner} will not come back, because the API rejects its new Pods: {reason}"
 
     messages = owners.request_each(predict, groups, clock)
     return [
@@ -53,23 +54,30 @@ def try_replacement(kube: Kube, owner: Owner, obj: JsonObject | None, pod: PodOb
 
     The Pod is built from the owner's template. A running Pod has what admission once added to it.
     """
-    template = owners.get_spec(obj).get("template")
-    spec = owners.get_spec(template if isinstance(template, dict) else None)
+    template = owners.get_template(obj)
     # The template of a custom resource need not be a complete Pod.
-    if not spec or "." in owner.api_version:
+    if owner.is_custom or not (spec := template.get("spec")):
         return None
     # A StatefulSet adds a volume for each of its claim templates.
     claims = set(map(get_name, owners.get_spec(obj).get("volumeClaimTemplates") or ()))
     volumes = [each for each in spec.get("volumes") or () if each["name"] not in claims]
     volumes += [each for each in pod["spec"].get("volumes") or () if each["name"] in claims]
-    reference = {"apiVersion": owner.api_version, "kind": owner.kind, "name": owner.name}
     metadata = {
-        **{key: (template or {}).get("metadata", {}).get(key) for key in ("labels", "annotations")},
         "generateName": f"{owner.name}-",
-        "ownerReferences": [{**reference, "uid": owner.uid, "controller": True}],
+        "labels": get_labels(template),
+        "annotations": get_annotations(template),
+        "ownerReferences": pod["metadata"]["ownerReferences"],
     }
     body = {"metadata": metadata, "spec": {**spec, "volumes": volumes}}
     return find_rejection(kube, "POST", f"/api/v1/namespaces/{owner.namespace}/pods", body)
+
+
+def _exhausts_retries(job: JsonObject, count: int) -> bool:
+    """Return whether a Job fails for good. Without a policy, an evicted Pod counts as failed."""
+    spec = owners.get_spec(job)
+    if "podFailurePolicy" in spec or "backoffLimit" not in spec:
+        return False
+    return bool((job.get("status") or {}).get("failed", 0) + count > spec["backoffLimit"])
 
 
 def _frees_enough(message: str, evicted: Sequence[PodObject]) -> bool:

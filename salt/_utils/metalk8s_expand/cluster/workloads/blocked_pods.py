@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import TypedDict
 
-from metalk8s_expand.cluster.nodes.drain_rules import describe_owner, format_pod_name, has_finished
+from metalk8s_expand.cluster.nodes.drain_rules import format_pod_name, has_finished
 from metalk8s_expand.cluster.nodes.termination import CLEAR_FINALIZERS, is_terminating
 from metalk8s_expand.cluster.workloads.replicas import explain_pod, is_ready
 from metalk8s_expand.platform.enums import StrEnum
@@ -130,8 +130,10 @@ def select_replicas(pod: PodObject) -> str:
     return ",".join(f"{key}={value}" for key, value in labels if key not in _PER_POD_LABELS)
 
 
-def explain_budget(blocked: BlockedPod, pod: PodObject, others: Iterable[PodObject]) -> BlockedPod:
-    """Add why a budget allows no disruption, if the Pod or another replica is not Ready."""
+def explain_budget(
+    blocked: BlockedPod, pod: PodObject, replicas: Iterable[PodObject]
+) -> BlockedPod:
+    """Add why a budget allows no disruption, if the Pod or another of its replicas is not Ready."""
     budget = _BUDGET_NAME.search(blocked.detail)
     if budget and not is_ready(pod):
         # By default, even a budget with minAvailable: 0 protects a Pod that is not Ready.
@@ -144,11 +146,10 @@ def explain_budget(blocked: BlockedPod, pod: PodObject, others: Iterable[PodObje
             ),
         )
         return replace(blocked, detail=f"{blocked.detail}. {explain_pod(pod).reason}", hint=hint)
-    for replica in others:
-        is_replica = _identify_workload(replica) == _identify_workload(pod)
+    for replica in replicas:
         is_other = format_pod_name(replica) != blocked.pod
         is_active = not has_finished(replica) and not is_terminating(replica)
-        if is_replica and is_other and is_active and not is_ready(replica):
+        if is_other and is_active and not is_ready(replica):
             hint = Hint(
                 "wait for that replica or repair it, or relax the budget; on the bootstrap node: ",
                 _build_command("get", replica, "--output=yaml"),
@@ -165,11 +166,6 @@ def explain_deletion(pod: PodObject, rejection: str | None) -> BlockedPod | None
         return replace(blocked, detail=f"the API rejects its deletion: {rejection}")
     finalizers = _list_custom_finalizers(pod)
     return _explain_finalizers(pod, finalizers) if finalizers else None
-
-
-def _identify_workload(pod: PodObject) -> str:
-    # During a rollout, a Deployment's ReplicaSets differ only in this suffix.
-    return describe_owner(pod).removesuffix(get_labels(pod).get("pod-template-hash", ""))
 
 
 def _classify_rejection(message: str) -> Cause:

@@ -55,6 +55,9 @@ class DnsGuard:
         candidates = select_ready_replicas(pods)
         replicas = list_replicas(kube) if candidates else []
         spare, held, reason = [], [], ""
+        if self._released.intersection(map(get_pod_identity, replicas)):
+            # Nothing replaces a Pod while its eviction is still on its way.
+            self._released_at = now
         for pod in candidates:
             uid = get_pod_identity(pod)
             others = [

@@ -6,7 +6,7 @@ import logging
 import re
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from concurrent import futures
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 from metalk8s_expand.cluster.nodes import drain_rules
 from metalk8s_expand.platform.clock import Clock
@@ -26,35 +26,37 @@ MAX_PARALLEL_REQUESTS = 8
 # After this many failed or slow requests, the others are skipped: a check must not delay a run.
 MAX_SETBACKS = 8
 SLOW_REQUEST_S = 2.0
+MAX_NAME_LENGTH = 253
 _PATH_SEGMENT = re.compile(r"[A-Za-z0-9][A-Za-z0-9.:_-]{0,252}")
 
 
 class Owner(NamedTuple):
-    """The controller of a Pod."""
+    """The controller of a Pod. All ReplicaSets of a Deployment count as that Deployment."""
 
     namespace: str
     api_version: str
     kind: str
     name: str
-    uid: str
-
-
-class Workload(NamedTuple):
-    """What the operator manages: the owner, or the Deployment of a ReplicaSet."""
-
-    kind: str
-    namespace: str
-    name: str
 
     def __str__(self) -> str:
         return f"{self.kind} {self.namespace}/{self.name}"
+
+    @property
+    def is_custom(self) -> bool:
+        """Whether it is a custom resource. No built-in controller has a dot in its group."""
+        return "." in self.api_version
 
 
 def find_owner(pod: PodObject) -> Owner | None:
     if not (controller := drain_rules.find_controller(pod)):
         return None
-    fields = (controller.get(key) or "" for key in ("apiVersion", "kind", "name", "uid"))
-    return Owner(pod["metadata"]["namespace"], *map(str, fields))
+    api_version, kind, name = (
+        sanitize(controller.get(key, ""), MAX_NAME_LENGTH) for key in ("apiVersion", "kind", "name")
+    )
+    revision = f"-{get_labels(pod).get('pod-template-hash')}"
+    if kind == "ReplicaSet" and name.endswith(revision):
+        kind, name = "Deployment", name.removesuffix(revision)
+    return Owner(pod["metadata"]["namespace"], api_version, kind, name)
 
 
 def group_by_owner(pods: Iterable[PodObject]) -> dict[Owner, list[PodObject]]:
@@ -73,9 +75,7 @@ def read_owner(kube: Kube, owner: Owner) -> JsonObject | None:
     if not found:
         return {}
     [obj] = found
-    metadata = get_metadata(obj or {})
-    is_deleted = metadata.get("uid") != owner.uid or "deletionTimestamp" in metadata
-    return None if is_deleted else obj
+    return None if "deletionTimestamp" in get_metadata(obj or {}) else obj
 
 
 def _locate(kube: Kube, owner: Owner) -> str | None:
@@ -85,8 +85,7 @@ def _locate(kube: Kube, owner: Owner) -> str | None:
         return None
     root = f"/apis/{owner.api_version}" if "/" in owner.api_version else "/api/v1"
     resource: Mapping[str, Any] = {"name": f"{owner.kind.lower()}s", "namespaced": True}
-    # Only a custom resource has a dot in its group, and may have any plural or scope.
-    if "." in owner.api_version:
+    if owner.is_custom:
         served = (kube.get(root) or {}).get("resources") or ()
         matches = (each for each in served if each["kind"] == owner.kind)
         resource = next((each for each in matches if "/" not in each["name"]), {})
@@ -96,14 +95,6 @@ def _locate(kube: Kube, owner: Owner) -> str | None:
     return f"{root}{scope}/{resource['name']}/{owner.name}"
 
 
-def name_workload(owner: Owner, obj: JsonObject | None) -> Workload:
-    kind, name = owner.kind, owner.name
-    for parent in get_metadata(obj or {}).get("ownerReferences") or ():
-        if kind == "ReplicaSet" and parent.get("controller"):
-            kind, name = parent["kind"], parent["name"]
-    return Workload(sanitize(kind), owner.namespace, sanitize(name))
-
-
 def build_selector(obj: JsonObject | None, pod: PodObject) -> str:
     """Return a label selector that matches at least the Pods of this Pod's owner."""
     selector = get_spec(obj).get("selector")
@@ -111,9 +102,13 @@ def build_selector(obj: JsonObject | None, pod: PodObject) -> str:
     if not isinstance(labels, dict):
         return ""
     # The field of a custom resource may select something else.
-    return ",".join(
-        f"{key}={value}" for key, value in get_labels(pod).items() if labels.get(key) == value
-    )
+    shared = {key: value for key, value in get_labels(pod).items() if labels.get(key) == value}
+    return ",".join(f"{key}={value}" for key, value in shared.items())
+
+
+def get_template(obj: JsonObject | None) -> PodObject:
+    template = get_spec(obj).get("template")
+    return cast(PodObject, template if isinstance(template, dict) else {})
 
 
 def get_spec(obj: JsonObject | None) -> JsonObject:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from metalk8s_expand.cluster.nodes.drain_rules import get_pod_identity
+from metalk8s_expand.cluster.nodes.drain_rules import format_pod_name, get_pod_identity
 from metalk8s_expand.cluster.nodes.termination import is_terminating
 from metalk8s_expand.cluster.workloads import admission, owners, recovery_rules
-from metalk8s_expand.cluster.workloads.owners import Owner, Workload
+from metalk8s_expand.cluster.workloads.owners import Owner
 from metalk8s_expand.cluster.workloads.recovery_rules import Baseline, UnrecoveredWorkloadData
 from metalk8s_expand.cluster.workloads.replicas import Delay, State
 from metalk8s_expand.platform.clock import Clock
@@ -21,18 +21,12 @@ from metalk8s_expand.platform.kubernetes.types import PodObject
 
 @dataclass(frozen=True)
 class _Watched:
-    workload: Workload
     selector: str
     baseline: Baseline
-    # One of the evicted Pods.
-    sample: PodObject
+    # One of the evicted Pods, unless an earlier run has evicted them.
+    sample: PodObject | None
     # The node of each Pod to evict, by UID.
     evicted: dict[str, str] = field(default_factory=dict)
-
-    def find_left(self, pods: Iterable[PodObject]) -> set[str]:
-        """Return the UIDs of the evicted Pods. A drain that fails leaves some in place."""
-        staying = {get_pod_identity(pod) for pod in pods if not is_terminating(pod)}
-        return self.evicted.keys() - staying
 
 
 class RecoveryWatch:
@@ -40,6 +34,8 @@ class RecoveryWatch:
 
     def __init__(self) -> None:
         self._watched: dict[Owner, _Watched] = {}
+        # The nodes that are being removed. A Pod that returns to one of them has not recovered.
+        self.departing: set[str] = set()
 
     def __bool__(self) -> bool:
         return bool(self._watched)
@@ -56,12 +52,27 @@ class RecoveryWatch:
         }
         replicas = _list_replicas(kube, selectors, clock)
         for owner, selector in selectors.items():
-            workload = owners.name_workload(owner, objects.get(owner))
             baseline = recovery_rules.build_baseline(groups[owner], replicas.get(owner))
-            self._watched[owner] = _Watched(workload, selector, baseline, groups[owner][0])
+            self._watched[owner] = _Watched(selector, baseline, groups[owner][0])
         for owner in groups.keys() & self._watched.keys():
             for pod in groups[owner]:
                 self._watched[owner].evicted[get_pod_identity(pod)] = pod["spec"]["nodeName"]
+
+    def resume(self, kube: Kube, entries: Iterable[UnrecoveredWorkloadData], clock: Clock) -> None:
+        """Watch the workloads that an earlier run has reported, until they have all replicas."""
+        nodes = {
+            Owner(each["namespace"], each["api_version"], each["kind"], each["name"]): each["nodes"]
+            for each in entries
+        }
+        objects = owners.request_each(partial(owners.read_owner, kube), nodes, clock)
+        for owner, names in nodes.items():
+            obj = None if owner.is_custom else objects.get(owner)
+            selector = owners.build_selector(obj, owners.get_template(obj))
+            baseline = recovery_rules.build_baseline((), None)
+            # The UIDs of those Pods are unknown, so the names of their nodes stand in for them.
+            self._watched[owner] = _Watched(
+                selector, baseline, None, {name: name for name in names}
+            )
 
     def find_unrecovered(
         self, kube: Kube, clock: Clock, pods: Iterable[PodObject] | None = None
@@ -72,37 +83,26 @@ class RecoveryWatch:
             each: self._watched[each].selector for each in selected if each in self._watched
         }
         replicas = _list_replicas(kube, selectors, clock)
-
-        def is_short(owner: Owner, obj: JsonObject) -> bool:
-            watched = self._watched[owner]
-            left = watched.find_left(replicas[owner])
-            missing = recovery_rules.count_missing(watched.baseline, left, replicas[owner], obj)
-            return bool(left and missing)
-
         # An owner can only want fewer Pods than were counted, so most need not be read.
         doubtful = [
             owner
             for owner in replicas
-            if self._watched[owner].baseline.ready is None or is_short(owner, {})
+            if self._watched[owner].baseline.ready is None
+            or self._is_short(owner, {}, replicas[owner])
         ]
         objects = owners.request_each(partial(owners.read_owner, kube), doubtful, clock)
         short = {
             owner: obj
             for owner in doubtful
-            if (obj := objects.get(owner, {})) is not None and is_short(owner, obj)
+            if (obj := objects.get(owner, {})) is not None
+            if self._is_short(owner, obj, replicas[owner])
         }
         namespaces = [owner.namespace for owner in short]
         warnings = owners.request_each(partial(_read_warnings, kube, clock), namespaces, clock)
 
         def explain(owner: Owner) -> Delay:
-            watched, obj = self._watched[owner], short[owner]
             events = warnings.get(owner.namespace, {})
-            delay = recovery_rules.explain_shortage(watched.baseline, replicas[owner], obj, events)
-            # The evicted Pod may have used the quota up, and its controller retries with a backoff.
-            is_over_quota = admission.QUOTA_MARKER in delay.reason
-            if is_over_quota and admission.try_replacement(kube, owner, obj, watched.sample) == "":
-                return Delay(State.STARTING, "its quota has room again, and its controller retries")
-            return delay
+            return self._explain(kube, owner, short[owner], replicas[owner], events)
 
         delays = owners.request_each(explain, short, clock)
         unknown = Delay(State.UNKNOWN, "the API did not respond")
@@ -112,13 +112,45 @@ class RecoveryWatch:
             if owner in short or owner not in replicas
         ]
 
-    def _build_entry(self, owner: Owner, delay: Delay) -> UnrecoveredWorkloadData:
+    def _is_short(self, owner: Owner, obj: JsonObject, pods: Sequence[PodObject]) -> bool:
         watched = self._watched[owner]
+        # A drain that fails leaves some Pods in place.
+        staying = {get_pod_identity(pod) for pod in pods if not is_terminating(pod)}
+        left = watched.evicted.keys() - staying
+        counted = [pod for pod in pods if not self._has_returned(watched, pod)]
+        return recovery_rules.count_missing(watched.baseline, left, counted, obj) > 0
+
+    def _has_returned(self, watched: _Watched, pod: PodObject) -> bool:
+        is_new = watched.sample is not None and get_pod_identity(pod) not in watched.baseline.known
+        return is_new and pod["spec"].get("nodeName") in self.departing
+
+    def _explain(
+        self,
+        kube: Kube,
+        owner: Owner,
+        obj: JsonObject,
+        pods: Sequence[PodObject],
+        warnings: Mapping[str, JsonObject],
+    ) -> Delay:
+        watched = self._watched[owner]
+        for pod in pods:
+            if self._has_returned(watched, pod) and not is_terminating(pod):
+                reason = f"Pod {format_pod_name(pod)} has returned to the departing node"
+                return Delay(State.UNSCHEDULABLE, reason)
+        delay = recovery_rules.explain_shortage(watched.baseline, pods, obj, warnings)
+        # The evicted Pod may have used the quota up, and its controller retries with a backoff.
+        sample = watched.sample if admission.QUOTA_MARKER in delay.reason else None
+        if sample and admission.try_replacement(kube, owner, obj, sample) == "":
+            return Delay(State.STARTING, "its quota has room again, and its controller retries")
+        return delay
+
+    def _build_entry(self, owner: Owner, delay: Delay) -> UnrecoveredWorkloadData:
         return {
-            "kind": watched.workload.kind,
-            "namespace": watched.workload.namespace,
-            "name": watched.workload.name,
-            "nodes": sorted(set(watched.evicted.values())),
+            "api_version": owner.api_version,
+            "kind": owner.kind,
+            "namespace": owner.namespace,
+            "name": owner.name,
+            "nodes": sorted(set(self._watched[owner].evicted.values())),
             "state": delay.state.value,
             "reason": delay.reason,
         }

@@ -6,7 +6,7 @@ counted, because the owner's status is stale if its controller is down.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from typing import Any, TypedDict
 
@@ -20,7 +20,9 @@ REJECTED_CODE = "workload-will-not-return"
 NOT_RECOVERED_CODE = "workload-not-recovered"
 STARTING_CODE = "workload-starting"
 # The conditions with which controllers say that they cannot create or run a Pod.
-_FAILURE_CONDITIONS = ("ReplicaFailure", "Failed", "FailureTarget", "Degraded", "Stalled")
+_FAILURE_CONDITIONS = ("ReplicaFailure", "Failed", "FailureTarget")
+# Custom controllers also set these while a Pod is starting.
+_TROUBLE_CONDITIONS = ("Degraded", "Stalled")
 
 Json = Mapping[str, Any]
 
@@ -28,6 +30,7 @@ Json = Mapping[str, Any]
 class UnrecoveredWorkloadData(TypedDict):
     """A workload that has not recovered from a drain, as it appears in JSON output."""
 
+    api_version: str
     kind: str
     namespace: str
     name: str
@@ -49,59 +52,62 @@ class Baseline:
 
 
 def build_baseline(evicted: Sequence[PodObject], pods: Sequence[PodObject] | None) -> Baseline:
+    known = _collect_uids([*evicted, *(pods or ())])
+    if pods is None:
+        return Baseline(known, None, frozenset())
     return Baseline(
-        frozenset(map(get_pod_identity, [*evicted, *(pods or ())])),
-        None
-        if pods is None
-        else frozenset(get_pod_identity(each) for each in pods if _is_up(each)),
-        frozenset(get_pod_identity(each) for each in pods or () if _has_succeeded(each)),
+        known, _collect_uids(filter(_is_up, pods)), _collect_uids(filter(_has_succeeded, pods))
     )
 
 
 def count_missing(
-    baseline: Baseline, left: set[str], pods: Sequence[PodObject], owner: Json
+    baseline: Baseline, left: Set[str], pods: Sequence[PodObject], owner: Json
 ) -> int:
     """Return how many Ready Pods the workload lacks. ``left`` has the UIDs of the evicted ones."""
-    if any(each.get("type") == "Complete" for each in _list_true_conditions(owner)):
-        return 0
     spec = owner["spec"] if isinstance(owner.get("spec"), dict) else {}
+    is_complete = any(each["type"] == "Complete" for each in _list_true_conditions(owner))
+    if is_complete or spec.get("suspend") or not left:
+        return 0
+    present = [pod for pod in pods if not is_terminating(pod)]
+    working = _collect_uids(pod for pod in present if is_ready(pod) or _has_succeeded(pod))
+    working -= baseline.succeeded
     wanted = spec.get("replicas", spec.get("parallelism"))
-    expected = len((baseline.ready or frozenset()) | (left & baseline.known))
-    if isinstance(wanted, int):
-        expected = wanted if baseline.ready is None else min(expected, wanted)
-    finished = [pod for pod in pods if _has_succeeded(pod) and not is_terminating(pod)]
-    finished_since = set(map(get_pod_identity, finished)) - baseline.succeeded
-    return max(0, expected - sum(map(_is_up, pods)) - len(finished_since))
+    unmet = wanted - len(working) if isinstance(wanted, int) else None
+    if baseline.ready is None:
+        return max(0, len(left) - len(working) if unmet is None else unmet)
+    # A sibling that has become Ready in the meantime replaces no evicted Pod.
+    replacements = working - baseline.known
+    lost = (baseline.ready | (left & baseline.known)) - working
+    missing = len(lost) - len(replacements)
+    return max(0, missing if unmet is None else min(missing, unmet))
 
 
 def explain_shortage(
     baseline: Baseline, pods: Sequence[PodObject], owner: Json, warnings: Mapping[str, Json]
 ) -> Delay:
     """Return why a workload lacks Pods. ``warnings`` has the latest Warning event of each UID."""
-    waiting = [pod for pod in pods if not (_is_up(pod) or _has_succeeded(pod))]
-    # A Pod that has failed may already have a successor.
-    waiting.sort(key=lambda pod: (pod.get("status") or {}).get("phase") == "Failed")
+    waiting = [pod for pod in pods if not (is_ready(pod) or _has_succeeded(pod))]
     delays = {
         get_pod_identity(pod): explain_pod(pod, warnings.get(get_pod_identity(pod)))
         for pod in waiting
         if not is_terminating(pod)
     }
     new = [delay for uid, delay in delays.items() if uid not in baseline.known]
-    failures = [
-        each for each in _list_true_conditions(owner) if each["type"] in _FAILURE_CONDITIONS
-    ]
-    if failures:
+    conditions = _list_true_conditions(owner)
+    if failures := [each for each in conditions if each["type"] in _FAILURE_CONDITIONS]:
         return Delay(State.NOT_CREATED, quote(failures[0]))
     if new:
-        return next((each for each in new if each.state is not State.STARTING), new[0])
+        return next((delay for delay in new if delay.state is not State.STARTING), new[0])
     if event := warnings.get((owner.get("metadata") or {}).get("uid", "")):
         return Delay(State.NOT_CREATED, quote(event))
+    if owner.get("kind") == "Job" and (owner.get("status") or {}).get("failed"):
+        return Delay(State.STARTING, "a Job waits before it replaces a failed Pod")
     # A StatefulSet creates no Pod while an earlier one is unready, or the old one still exists.
     obstacles = [delay.reason for delay in delays.values()]
     obstacles += ["an old Pod is still terminating" for pod in pods if is_terminating(pod)]
-    return Delay(
-        State.NOT_CREATED, "; ".join(["its controller has created no Pod", *obstacles[:1]])
-    )
+    obstacles += [quote(each) for each in conditions if each["type"] in _TROUBLE_CONDITIONS]
+    reason = "; ".join(["its controller has created no Pod", *obstacles[:1]])
+    return Delay(State.NOT_CREATED, reason)
 
 
 def describe_workload(entry: UnrecoveredWorkloadData) -> Problem:
@@ -114,6 +120,10 @@ def describe_workload(entry: UnrecoveredWorkloadData) -> Problem:
     verb = "may not have" if entry["state"] == State.UNKNOWN else "has not"
     message = f"{workload} {verb} recovered from its eviction: {entry['reason']}"
     return label_with_node(NOT_RECOVERED_CODE, node, message)
+
+
+def _collect_uids(pods: Iterable[PodObject]) -> frozenset[str]:
+    return frozenset(map(get_pod_identity, pods))
 
 
 def _is_up(pod: PodObject) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -15,10 +16,11 @@ from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.kubernetes.types import Condition, PodObject
 from metalk8s_expand.platform.sanitize import sanitize
 
-# Probes fail until a slow container is ready.
-_PROBE_EVENT = "Unhealthy"
-# The scheduler's event is outdated once the Pod has a node.
-_SCHEDULER_EVENT = "FailedScheduling"
+# These events quote the output of a program, which may contain a secret.
+_OUTPUT_EVENTS = ("Unhealthy", "ProbeWarning", "FailedPostStartHook")
+# A healthy Pod can have these: its probes fail until it is ready, it has waited for a node, and its
+# volume has to leave the old one.
+_PASSING_EVENTS = re.compile(r"Unhealthy|ProbeWarning|FailedScheduling|.*Multi-Attach error")
 
 
 class State(StrEnum):
@@ -58,14 +60,29 @@ def _judge(pod: PodObject, warning: Mapping[str, Any]) -> tuple[State, str]:
         return State.FAILING, f"has failed: {quote(status) or explain_failure(pod)}"
     if not (pod.get("spec") or {}).get("nodeName"):
         verdict = quote(_get_condition(pod, "PodScheduled")) or "no scheduler has handled it"
-        return State.UNSCHEDULABLE, f"is Pending: {verdict}"
-    if failure := explain_failure(pod):
+        # The scheduler nominates a node while it preempts other Pods there.
+        state = State.STARTING if status.get("nominatedNodeName") else State.UNSCHEDULABLE
+        return state, f"is Pending: {verdict}"
+    if failure := explain_failure(pod) or _explain_restart(pod):
         return State.FAILING, f"is failing: {failure}"
-    if warning.get("reason") not in (None, _PROBE_EVENT, _SCHEDULER_EVENT) and not _runs(pod):
-        return State.FAILING, f"does not start: {quote(warning)}"
-    is_probed = warning.get("reason") == _PROBE_EVENT
-    detail = quote(warning if is_probed else _get_condition(pod, "Ready"))
+    event = quote(warning)
+    if warning.get("reason") in _OUTPUT_EVENTS:
+        event = ":".join(event.split(":")[:2])
+    if event and not _PASSING_EVENTS.match(event) and not _runs(pod):
+        return State.FAILING, f"does not start: {event}"
+    is_current = warning.get("reason") != "FailedScheduling"
+    detail = (event if is_current else "") or quote(_get_condition(pod, "Ready"))
     return State.STARTING, f"is not Ready yet: {detail or 'its kubelet has not reported it'}"
+
+
+def _explain_restart(pod: PodObject) -> str:
+    """Describe a container that crashes, but is running at the moment."""
+    for container in list_containers(pod):
+        ended = (container.get("lastState") or {}).get("terminated") or {}
+        if ended.get("exitCode") and not container.get("ready"):
+            name = sanitize(container.get("name"))
+            return f"container {name} has restarted after exiting with code {ended['exitCode']}"
+    return ""
 
 
 def _runs(pod: PodObject) -> bool:

@@ -34,8 +34,8 @@ from metalk8s_expand.runs.steps import StepName
 # This leaves time for the election of another controller manager.
 TIMEOUT_S = 300.0
 POLL_INTERVAL_S = 2.0
-# Each poll explains only this many Pods, because each takes a request.
-MAX_PODS_TO_TRY = 5
+# An explanation takes a request for each Pod, which a webhook can delay.
+EXPLANATION_INTERVAL_S = 60.0
 
 
 def wait_for_orphaned_pods(run: RunContext, name: str) -> Task[None]:
@@ -46,16 +46,23 @@ def wait_for_orphaned_pods(run: RunContext, name: str) -> Task[None]:
     if not orphans:
         return
 
+    blocked: list[BlockedPod] = []
+    explain_at = 0.0
+
     def find_problems() -> list[Problem]:
+        nonlocal blocked, explain_at
         run.ensure_not_stopped()
         pods = [pod for pod in _list_workloads(kube, name) if get_pod_identity(pod) in orphans]
         if not pods or kube.node(name):
             return []
-        with run.keep_alive():
-            blocked = _find_undeletable(kube, pods[:MAX_PODS_TO_TRY], run.base_clock)
-        if blocked:
-            return [each.problem for each in blocked]
-        names = format_first_names([format_pod_name(pod) for pod in pods])
+        if run.clock.monotonic() >= explain_at:
+            with run.keep_alive():
+                blocked = _find_undeletable(kube, pods, run.base_clock)
+            explain_at = run.clock.monotonic() + EXPLANATION_INTERVAL_S
+        remaining = [format_pod_name(pod) for pod in pods]
+        if problems := [each.problem for each in blocked if each.pod in remaining]:
+            return problems
+        names = format_first_names(remaining)
         message = f"kube-controller-manager has yet to delete these Pods of the old node: {names}"
         return [to_problem(message)]
 

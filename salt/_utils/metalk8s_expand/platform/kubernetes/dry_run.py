@@ -7,8 +7,8 @@ from typing import Any
 
 from metalk8s_expand.platform.kubernetes.api import KubeApi
 
-# The API server waits up to 30 s for a webhook.
-TIMEOUT_S = 35.0
+# By default, the API server waits 10 s for a webhook.
+TIMEOUT_S = 12.0
 # Admission plugins and validation reject a request with these. A webhook may choose any status.
 _REJECTION_STATUSES = (400, 403, 422)
 # These rejections are about the master's own permissions, or about the dry run itself.
@@ -24,7 +24,7 @@ def find_rejection(kube: KubeApi, method: str, path: str, body: Mapping[str, Any
     )
     if status < 300:
         return ""
-    is_rejection = status in _REJECTION_STATUSES or "webhook" in message
+    is_rejection = status in _REJECTION_STATUSES or ' webhook "' in message
     if not is_rejection or any(marker in message for marker in _INCONCLUSIVE_MARKERS):
         return None
     return message.rstrip(".")

@@ -212,6 +212,7 @@ class PodStatus(TypedDict, total=False):
     containerStatuses: list[ContainerStatus]
     initContainerStatuses: list[ContainerStatus]
     message: str
+    nominatedNodeName: str
     phase: str
     reason: str
 

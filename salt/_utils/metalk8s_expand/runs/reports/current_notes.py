@@ -62,9 +62,7 @@ def list_current_notes(report: LoadedReport) -> list[Problem]:
 def _update_note(note: Problem, report: LoadedReport) -> Problem | None:
     """Return the note as it applies after the run, or None if it no longer does."""
     follow_up_codes = [task["code"] for task in report["follow_up"] if note.node in task["nodes"]]
-    is_observed = note.code == REJECTED_CODE and any(
-        note.node in entry["nodes"] for entry in report["unrecovered_workloads"]
-    )
+    is_observed = note.code == REJECTED_CODE and _has_drained(report, note.node)
     if is_observed or note.code in (*ANNOUNCEMENT_CODES, *follow_up_codes):
         return None
     if note.code == EVEN_MEMBERS_CODE:
@@ -77,6 +75,13 @@ def _update_note(note: Problem, report: LoadedReport) -> Problem | None:
     if note.code == UNSCHEDULABLE_CODE and _has_room_returned(report):
         return Problem(note.code, "some Pods had no node to go to until the new one had joined")
     return note
+
+
+def _has_drained(report: LoadedReport, name: str | None) -> bool:
+    """Return whether the run has evicted a node's Pods, and so has observed what became of them."""
+    steps = [step for node in report["nodes"] if node["name"] == name for step in node["steps"]]
+    evicting = (StepName.DRAIN, StepName.OUT_OF_SERVICE, StepName.DEPLOY)
+    return any(step["ok"] and step["name"] in evicting for step in steps)
 
 
 def _has_room_returned(report: LoadedReport) -> bool:

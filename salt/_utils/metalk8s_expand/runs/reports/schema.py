@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any, TypedDict
 
+from metalk8s_expand.cluster.workloads.recovery_rules import UnrecoveredWorkloadData
 from metalk8s_expand.platform.console.error_text import format_problems
 from metalk8s_expand.platform.errors import ErrorData, ExpandError
 from metalk8s_expand.platform.hints import Text, serialize_commands
@@ -185,7 +186,7 @@ class LoadedReport(ReportData):
     # In the order in which they started.
     phases: list[PhaseData]
     # The evicted workloads that lacked Pods at the end of the run.
-    unrecovered_workloads: list[Mapping[str, Any]]
+    unrecovered_workloads: list[UnrecoveredWorkloadData]
     # When adding nodes: what the operator should do next.
     follow_up: list[FollowUpData]
     # When adding nodes: the nodes that already matched their entry in the pillar.

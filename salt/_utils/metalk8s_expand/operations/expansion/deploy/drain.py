@@ -53,17 +53,17 @@ def _move_dns(expansion: Expansion, name: str) -> Task[None]:
     def advance() -> Pending | None:
         decision = run.dns.decide(kube, kube.list_system_pods(name), run.clock.monotonic())
         run.ensure_can_continue("moving CoreDNS")
+        reason = decision.reason
         for pod in decision.spare:
             with run.keep_alive():
-                has_failed = evict(kube, pod).failed
-            if has_failed:
-                # A disruption budget of the operator's protects it instead.
+                result = evict(kube, pod)
+            if result.failed:
                 run.dns.keep(pod)
-                return None
-        if not decision.held:
+                reason = f"cannot evict a replica of CoreDNS: {result.message}"
+        if not reason:
             return None
-        notice.update(decision.reason)
-        return Pending([to_problem(decision.reason)])
+        notice.update(reason)
+        return Pending([to_problem(reason)])
 
     wait = Wait("another replica of CoreDNS", DNS_TIMEOUT_S, POLL_INTERVAL_S)
     return retry(wait, advance, run.clock)

@@ -23,6 +23,7 @@ from metalk8s_expand.cluster.workloads import blocked_pods
 from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod, Cause, compute_grace_left_s
 from metalk8s_expand.cluster.workloads.dns import DnsDecision
 from metalk8s_expand.cluster.workloads.eviction import UNFINISHED, EvictionResult, Evictions
+from metalk8s_expand.cluster.workloads.owners import find_owner
 from metalk8s_expand.operations.removal.drain import api
 from metalk8s_expand.operations.removal.drain.api import list_pods
 from metalk8s_expand.operations.removal.kubelet_monitor import KubeletMonitor
@@ -107,12 +108,12 @@ def drain_node(removal: Removal) -> Task[str]:
         raise
     finally:
         drain.stop_evicting()
-    announce_stuck_workloads(removal.run, removal.name, drain.selected.values())
     removal.batch.notes += drain.describe_remaining_pods()
     removal.undrained_pods = set(map(get_pod_identity, drain.pods))
     # If the kubelet could not stop some Pods, their volumes stay mounted until the host is reset.
     if not drain.abandoned:
         yield from wait_for_volumes(removal, StepName.DRAIN)
+    announce_stuck_workloads(removal.run, removal.name, drain.selected.values())
     evicted_count = len(drain.selected) - len(drain.abandoned)
     return f"{format_count(evicted_count, 'Pod')} evicted"
 
@@ -207,7 +208,8 @@ def _explain_rejections(
             replicas = list_replicas(
                 pod["metadata"]["namespace"], blocked_pods.select_replicas(pod)
             )
-            blocked = blocked_pods.explain_budget(blocked, pod, replicas)
+            own = [each for each in replicas if find_owner(each) == find_owner(pod)]
+            blocked = blocked_pods.explain_budget(blocked, pod, own)
         rejections[get_pod_identity(pod)] = blocked
     return rejections
 
