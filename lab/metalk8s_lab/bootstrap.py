@@ -248,6 +248,14 @@ def install_repositories(lab: Lab) -> None:
     lab.copy_tree(BOOTSTRAP, repositories, REPOSITORIES_ON_BOOTSTRAP)
     script = f"""
         ln -s {ARTIFACTS_ON_BOOTSTRAP}/* {REPOSITORIES_ON_BOOTSTRAP}
+        # MetalK8s serves each repository under its saltenv and the system's major release.
+        cd {REPOSITORIES_ON_BOOTSTRAP}
+        for version in [0-9]*; do
+            for major in 8 9; do
+                mkdir -p metalk8s-$version/redhat/$major
+                ln -sfn ../../../$version metalk8s-$version/redhat/$major/metalk8s-scality-el$major
+            done
+        done
         # The HTTP server and the lab's scripts need a newer Python than 3.6.
         ln -sf {rpms.DEBIAN_PYTHON} /usr/bin/python3
     """
