@@ -123,6 +123,7 @@ MEANINGS = {
     "discovered-disks-orphaned": (
         "DiscoveredPhysicalDisk objects will still describe the disks of the removed host."
     ),
+    "disk-pressure": "A file system of the host is too full for the kubelet's eviction thresholds.",
     "dns-loopback-only": "The host has only name servers on loopback, which Pods cannot reach.",
     "dns-server-unreachable": "One or more of the host's name servers do not respond.",
     "dns-unresolved": "The host cannot resolve names that it needs.",
@@ -424,6 +425,7 @@ MEANINGS = {
         "The host has a package that conflicts with the deployment, such as another container"
         " runtime."
     ),
+    "packages-copy-failed": "The master cannot copy a file to the host as salt-ssh does.",
     "packages-missing-directory": (
         "The kubelet package is installed, but one of its directories is missing."
     ),
@@ -549,6 +551,7 @@ MEANINGS = {
         "The report could not be saved, so the command's output is its only copy."
     ),
     "report-unreadable": "The stored report cannot be read.",
+    "repositories-dnf-failed": "dnf cannot resolve MetalK8s's packages on the host.",
     "repositories-none-enabled": "The host has no enabled OS repository.",
     "repositories-signature-required": (
         "`repo_gpgcheck` is on for all repositories, but MetalK8s's metadata is not signed."

@@ -28,7 +28,7 @@ from metalk8s_expand.deployments.cluster_wide import saltenv_inspector
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection
 from metalk8s_expand.deployments.metalk8s.adjustments.inspection import Inspection
-from metalk8s_expand.operations.preflight import findings, peer_ports
+from metalk8s_expand.operations.preflight import findings, peer_ports, trials
 from metalk8s_expand.operations.removal import sharing
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.platform import tcp
@@ -147,6 +147,8 @@ def _list_other_systems():
 
 def _list_shortcuts():
     yield findings, "CHECKS", {name: findings.CHECKS[name] for name in ssh.CHECKS}
+    for name in ("try_copy", "try_dnf"):
+        yield trials, name, lambda *arguments: None
     yield inspection, "open_renderer", _open_caching_renderer
     yield sources, "DEFAULT_BOOTSTRAP_FILE", "/nonexistent/bootstrap.yaml"
     yield responses, "canonicalize_url", cache(responses.canonicalize_url)

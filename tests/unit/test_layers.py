@@ -22,7 +22,7 @@ PROBES = (
     LIBRARY / "deployments" / "standalone" / "minion_script.py",
     *(
         LIBRARY / "platform" / "remote" / f"{name}.py"
-        for name in ("clear_etcd", "host_facts", "read_logs", "reset_host")
+        for name in ("clear_etcd", "host_facts", "read_logs", "reset_host", "resolve_packages")
     ),
 )
 # Plugins only translate: other clients, processes and threads belong in the library.

@@ -39,6 +39,16 @@ class RequiredPort:
 
 
 @dataclass(frozen=True)
+class PackageSet:
+    """The RPM packages that a saltenv installs on one major release of the operating system."""
+
+    # The directory of their repositories on the cluster's HTTP server.
+    path: str
+    # By name. An empty string stands for any version.
+    versions: Mapping[str, str]
+
+
+@dataclass(frozen=True)
 class HostRequirements:
     """What a saltenv requires of a host: no conflicting packages or services, free ports, sysctls.
 
@@ -57,6 +67,10 @@ class HostRequirements:
     sysctls: Mapping[str, str] | None = None
     # The major releases that it has packages for, by ID in os-release. Empty if unknown.
     systems: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    # By major release. Empty if unknown.
+    package_sets: Mapping[str, PackageSet] = field(default_factory=dict)
+    # The options of the kubelet's configuration that the defaults or the pillar set.
+    kubelet_options: Mapping[str, object] = field(default_factory=dict)
 
     def get_ports(self, roles: Sequence[str]) -> tuple[RequiredPort, ...]:
         """Return the ports that a node with these roles needs."""
@@ -66,19 +80,6 @@ class HostRequirements:
             for rule in self.ports.get(role, ()):
                 ports[rule.address, rule.port] = rule
         return tuple(ports.values())
-
-
-@dataclass(frozen=True)
-class OsRepositories:
-    """The host's own dnf repositories from which a deployment installs packages."""
-
-    description: str
-    # A repository is recognized by one of these keywords in its ID, name or URL.
-    channels: tuple[str, ...]
-    # Replaces ``channels`` on some systems, by their ID in os-release.
-    channels_by_system: Mapping[str, tuple[str, ...]]
-    # A host that already has these packages may have been prepared for an offline installation.
-    packages: tuple[str, ...]
 
 
 @dataclass(frozen=True)
@@ -121,8 +122,8 @@ class HostProfile:
     architecture: str | None
     # The space needed outside the data directories, by directory.
     footprint: Mapping[str, DiskUsage]
-    # None if the software does not come in packages.
-    os_repositories: OsRepositories | None
+    # Whether it installs its software with dnf.
+    installs_packages: bool
     # The Services in kube-system from which minions take their endpoints.
     endpoint_services: Mapping[CheckName, str]
 

@@ -45,10 +45,14 @@ class MetalK8s(Deployment):
         self, cluster: ClusterContext, version: str, read_pillar: PillarReader
     ) -> HostRequirements:
         defaults = cluster.files.read_yaml(DEFAULTS_FILE, format_saltenv(version))
-        systems = package_versions.read_systems(cluster, version)
+        supported = package_versions.read_requirements(cluster, version)
         if defaults is None:
-            return HostRequirements(systems=systems)
-        return replace(parse_host_requirements(defaults, read_pillar()), systems=systems)
+            return supported
+        return replace(
+            parse_host_requirements(defaults, read_pillar()),
+            systems=supported.systems,
+            package_sets=supported.package_sets,
+        )
 
     def monitors_pod_network(self, cluster: ClusterContext, version: str) -> bool:
         return releases.NETWORK_PEERS.exists(cluster.files.has_sls, version)

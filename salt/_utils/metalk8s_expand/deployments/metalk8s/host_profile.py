@@ -18,7 +18,6 @@ from metalk8s_expand.deployments.interface.host_profile import (
     HostProfile,
     HostRequirements,
     NetworkPlugin,
-    OsRepositories,
     Planes,
     RequiredPort,
 )
@@ -48,14 +47,7 @@ PROFILE = HostProfile(
         "/var/log": DiskUsage(100, 200),
         "/var/tmp": DiskUsage(50, 3_000),
     },
-    # MetalK8s serves its own packages, but not their dependencies.
-    os_repositories=OsRepositories(
-        description="BaseOS and AppStream repositories, and Extras on Rocky Linux",
-        channels=("baseos", "appstream", "extras"),
-        # RHEL has no Extras repository.
-        channels_by_system={"rhel": ("baseos", "appstream")},
-        packages=("yum-utils", "container-selinux"),
-    ),
+    installs_packages=True,
     endpoint_services={CheckName.ARTIFACTS: "repositories", CheckName.SALT_MASTER: "salt-master"},
     minion_config="/etc/salt/minion.d/99-metalk8s.conf",
     sysctl_file="/etc/sysctl.d/60-metalk8s.conf",
@@ -108,6 +100,7 @@ def parse_host_requirements(document: Any, pillar: Mapping[str, Any] = {}) -> Ho
         ports,
         port if isinstance(port, int) and not isinstance(port, bool) else 0,
         _parse_sysctls(mandatory.get("sysctl_values")),
+        kubelet_options=as_mapping(as_mapping(values.get("kubelet")).get("config")),
     )
 
 

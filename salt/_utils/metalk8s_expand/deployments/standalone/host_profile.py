@@ -29,7 +29,7 @@ PROFILE = HostProfile(
         # salt-ssh unpacks itself here.
         "/var/tmp": DiskUsage(50, 3_000),
     },
-    os_repositories=None,
+    installs_packages=False,
     endpoint_services={},
     minion_config="/etc/salt/minion",
     sysctl_file="/etc/sysctl.d/90-metalk8s.conf",

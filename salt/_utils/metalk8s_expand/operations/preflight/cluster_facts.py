@@ -104,6 +104,7 @@ def collect_cluster_facts(
         profiles=profiles,
         accepts_swap=kubelet_options.get("failSwapOn") is False,
         refuses_cgroup_v1=_refuses_cgroup_v1(kubelet_options, bootstrap_node),
+        kubelet_options=kubelet_options,
         unreadable_versions=unreadable_versions,
         architecture=_get_architecture(bootstrap_node) if bootstrap_node else "",
         workload_mtu=int(config.single(cluster_values.WORKLOAD_MTU) or 0) or None,

@@ -63,15 +63,6 @@ class WorkloadPathsRequest(TypedDict):
     mtu: int
 
 
-class RepositoriesRequest(TypedDict):
-    """Tells a host to test whether it can download the index of each enabled dnf repository."""
-
-    # Keywords to look for in each repository's ID, name and URL.
-    channels: Sequence[str]
-    # A host that has all of these packages counts as prepared for an offline installation.
-    packages: Sequence[str]
-
-
 class ClusterRules(TypedDict):
     """The firewall tables and chains that Kubernetes manages, which a host need not report."""
 
@@ -125,7 +116,6 @@ class FactsRequest(TypedDict, total=False):
     adds_etcd: bool
     fsync: FsyncRequest
     workload_paths: WorkloadPathsRequest
-    repositories: RepositoriesRequest
     sources: HostReadOverrides
 
 
@@ -188,11 +178,6 @@ def build_request(
         request["adds_etcd"] = node.is_etcd
     if requirements.sysctls:
         request["sysctl_ini"] = True
-    if profile.os_repositories:
-        request["repositories"] = {
-            "channels": profile.os_repositories.channels,
-            "packages": profile.os_repositories.packages,
-        }
     if cluster.workload_mtu and (peers := links.select_ping_targets(node, cluster)):
         request["workload_paths"] = {"peers": peers, "mtu": cluster.workload_mtu}
     if node.is_etcd:

@@ -17,13 +17,18 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import duplicates, roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot
-from metalk8s_expand.operations.preflight import bgp_port, findings, ssh
+from metalk8s_expand.operations.preflight import bgp_port, findings, ssh, trials
 from metalk8s_expand.operations.preflight.checks.context import (
     BgpConnections,
     CheckContext,
     ClusterFacts,
 )
-from metalk8s_expand.operations.preflight.checks.facts import FACTS_SCHEMA, HostFacts
+from metalk8s_expand.operations.preflight.checks.facts import (
+    FACTS_SCHEMA,
+    CopyResult,
+    DnfResult,
+    HostFacts,
+)
 from metalk8s_expand.operations.preflight.checks.machines import has_kubelet
 from metalk8s_expand.operations.preflight.cluster_facts import collect_cluster_facts
 from metalk8s_expand.operations.preflight.deployment_checks import run_deployment_checks
@@ -63,7 +68,9 @@ class _FactsResponse:
     facts: HostFacts
     # The master's clock when the facts arrived.
     received_at: float
-    bgp: BgpConnections | None = None
+    bgp: BgpConnections | None
+    copy: CopyResult | None
+    dnf: DnfResult | None
 
 
 def announce_hosts(progress: ProgressCallback, nodes: Sequence[NodeSpec]) -> None:
@@ -197,12 +204,19 @@ def gather_facts_and_check_hosts(
     def gather(target: Target) -> _FactsResponse:
         facts = _gather_facts(client, target, requests[target.name], settings)
         received_at = clock.now()
-        if CheckName.BGP in settings.get_skipped_checks(target.name):
-            return _FactsResponse(facts, received_at)
         node = nodes_by_name[target.name]
         host = CheckContext(node, facts, {}, received_at, cluster_facts, thresholds=thresholds)
-        bgp = bgp_port.probe(host, lambda request: _gather_facts(client, target, request, settings))
-        return _FactsResponse(facts, received_at, bgp)
+        skipped = settings.get_skipped_checks(target.name)
+        bgp = copy = dnf = None
+        if CheckName.BGP not in skipped:
+            bgp = bgp_port.probe(
+                host, lambda request: _gather_facts(client, target, request, settings)
+            )
+        if CheckName.PACKAGES not in skipped:
+            copy = trials.try_copy(client, target, host, settings.ssh_timeout)
+        if CheckName.REPOSITORIES not in skipped:
+            dnf = trials.try_dnf(client, target, host, settings.ssh_timeout)
+        return _FactsResponse(facts, received_at, bgp, copy, dnf)
 
     # New etcd members listen only briefly, and all of them must do so while the existing members
     # are connecting. So the script is started on their hosts first, and on all of them at once.
@@ -250,6 +264,8 @@ def _check_responses(
                 inbound=connectivity.get_results(node.address, listen_start, listen_end),
                 thresholds=settings.thresholds,
                 bgp=response.bgp,
+                copy=response.copy,
+                dnf=response.dnf,
             )
         )
     all_findings = findings.run_checks(hosts, settings.get_skipped_checks)

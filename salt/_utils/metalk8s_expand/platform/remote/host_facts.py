@@ -161,22 +161,6 @@ API_SERVER_PORT = 6443
 TCP_HEADER_BYTES = {socket.AF_INET: 40, socket.AF_INET6: 60}
 TCP_TIMESTAMP_BYTES = 12
 TCPI_OPT_TIMESTAMPS = 1
-REPOSITORY_DIRECTORIES = "/etc/yum.repos.d /etc/yum/repos.d /etc/distro.repos.d"
-# These plugins of dnf neither add repositories nor change requests.
-PASSIVE_DNF_PLUGINS = (
-    "copr",
-    "debuginfo-install",
-    "kpatch",
-    "post-transaction-actions",
-    "product-id",
-    "subscription-manager",
-    "upload-profile",
-    "versionlock",
-)
-# With more enabled repositories than this, the fact is unknown.
-MAX_REPOSITORIES = 100
-# How many mirrors of a repository are tried.
-MAX_MIRRORS = 3
 ERROR_DESCRIPTIONS = {
     errno.ECONNREFUSED: "connection refused",
     errno.ETIMEDOUT: "no answer",
@@ -1315,6 +1299,8 @@ def inspect_directory(path, mounts):
         stat = os.statvfs(path)
         details["noexec"] = "noexec" in options
         details["free_mb"] = stat.f_bavail * stat.f_frsize // (1024 * 1024)
+        details["size_mb"] = stat.f_blocks * stat.f_frsize // (1024 * 1024)
+        details["inodes"] = stat.f_files
         # Some file systems create inodes on demand and report a count of zero.
         details["free_inodes"] = stat.f_favail if stat.f_files else None
     if fs_type == "xfs":
@@ -1531,294 +1517,6 @@ def find_leftovers(host):
     return paths
 
 
-# OS repositories. dnf itself would write its cache and logs and download tens of megabytes, so the
-# script reads dnf's configuration and requests only the index of each repository.
-
-
-class RepositoryUnavailable(Exception):
-    """A dnf repository cannot be read. ``is_certain`` is false if dnf might succeed anyway."""
-
-    def __init__(self, problem, is_certain):
-        super().__init__(problem)
-        self.problem = problem
-        self.is_certain = is_certain
-
-
-def probe_repositories(host):
-    """Test whether each enabled dnf repository can be reached, and describe the host's dnf setup.
-
-    ``RepositoryFacts`` in ``preflight/checks/facts.py`` documents the result. URLs may hold secrets
-    and are left out. Return None if there are more than ``MAX_REPOSITORIES``.
-    """
-    request = host.request.get("repositories")
-    if not request:
-        return {
-            "has_dnf": False,
-            "enabled": [],
-            "plugins": [],
-            "is_prepared": False,
-            "requires_signed_index": False,
-        }
-    configured = read_repositories(host)
-    if len(configured) > MAX_REPOSITORIES:
-        return None
-    if configured:
-        # Threads that import it at the same time could see half-initialized modules.
-        import urllib.request  # noqa: F401
-    timeout = 2 * host.request["timeout"]
-    tasks = {"packages": lambda: find_installed(host, request["packages"])}
-    for name, options in configured.items():
-        tasks["repository " + name] = functools.partial(probe_repository, options, timeout)
-    results = run_in_parallel(tasks, min(host.started + 2 * timeout, host.deadline - 0.5))
-    enabled = []
-    for name, options in configured.items():
-        problem, is_certain = results["repository " + name] or ("no answer", False)
-        labels = [options.get(key, "") for key in ("name", "baseurl", "mirrorlist", "metalink")]
-        description = " ".join([name, *labels]).lower()
-        enabled.append(
-            {
-                "id": name[:100],
-                "problem": problem,
-                "is_certain": is_certain,
-                "is_optional": is_true(options.get("skip_if_unavailable", "0")),
-                "channels": [word for word in request["channels"] if word in description],
-            }
-        )
-    return {
-        "has_dnf": bool(find_program("dnf") or find_program("yum")),
-        "enabled": enabled,
-        "plugins": list_active_dnf_plugins(host, configured),
-        "is_prepared": results["packages"] == sorted(request["packages"]),
-        "requires_signed_index": is_true(read_dnf_defaults(host).get("repo_gpgcheck", "0")),
-    }
-
-
-def read_dnf_defaults(host):
-    return read_ini(host, "/etc/dnf/dnf.conf").get("main", {})
-
-
-def read_repositories(host):
-    """Return the options of each enabled dnf repository by ID, except those of MetalK8s."""
-    main = read_dnf_defaults(host)
-    variables = read_dnf_variables(host)
-
-    def expand_variable(match):
-        return variables.get(match.group(1) or match.group(2), match.group(0))
-
-    paths = ["/etc/dnf/dnf.conf"]
-    for directory in split_list(main.get("reposdir", REPOSITORY_DIRECTORIES)):
-        for name in host.list_directory(directory):
-            if name.endswith(".repo"):
-                paths.append(f"{directory}/{name}")
-    inherited = {key: value for key, value in main.items() if key != "enabled"}
-    repositories: dict[str, dict[str, str]] = {}
-    for path in paths:
-        for name, section in read_ini(host, path).items():
-            options = dict(inherited, **section)
-            if name == "main" or name.startswith("metalk8s-") or name in repositories:
-                continue
-            options = {key: value.strip("\"'") for key, value in options.items()}
-            # dnf ignores an invalid value, which leaves the repository enabled.
-            if not is_false(options.get("enabled", "1")):
-                repositories[name] = {
-                    key: re.sub(r"\$(?:\{(\w+)\}|(\w+))", expand_variable, value)
-                    for key, value in options.items()
-                }
-    return repositories
-
-
-def read_ini(host, path):
-    """Return the options of each section of a file; a missing file has none."""
-    text = host.read(path)
-    if not text:
-        return {}
-    import configparser
-
-    parser = configparser.ConfigParser(interpolation=None, strict=False)
-    parser.read_string(text)
-    return {name: dict(parser[name]) for name in parser.sections()}
-
-
-def read_dnf_variables(host):
-    """Return the variables that dnf substitutes in repository options, such as ``releasever``."""
-    variables = {"arch": get_architecture(host), "basearch": get_architecture(host)}
-    release = read_os_release(host)
-    if release and release["version"]:
-        variables["releasever"] = release["version"].partition(".")[0]
-    for directory in ("/etc/yum/vars", "/etc/dnf/vars"):
-        for name in host.list_directory(directory):
-            variables[name] = (host.read(f"{directory}/{name}") or "").partition("\n")[0]
-    return variables
-
-
-def list_active_dnf_plugins(host, repositories):
-    """Return the enabled dnf plugins that may add repositories or modify dnf's HTTP requests.
-
-    Cloud images often have such plugins. With one, dnf may succeed where this script fails.
-    """
-    plugins = []
-    for file_name in host.list_directory("/etc/dnf/plugins"):
-        name, extension = os.path.splitext(file_name)
-        if extension == ".conf" and name not in PASSIVE_DNF_PLUGINS:
-            options = read_ini(host, "/etc/dnf/plugins/" + file_name).get("main", {})
-            if is_true(options.get("enabled", "1")):
-                plugins.append(name)
-    # On a registered host, this plugin writes redhat.repo when dnf starts.
-    if not repositories and host.exists("/etc/pki/consumer/cert.pem"):
-        plugins.append("subscription-manager")
-    return plugins
-
-
-def is_true(text):
-    return text.lower() in ("1", "yes", "true", "on")
-
-
-def is_false(text):
-    return text.lower() in ("0", "no", "false", "off")
-
-
-def split_list(text):
-    return text.replace(",", " ").split()
-
-
-def probe_repository(options, timeout):
-    """Try to download a dnf repository's index (repomd.xml) from its mirrors.
-
-    Returns the error, or an empty string on success, and whether dnf is certain to get the same
-    result.
-    """
-    errors = []
-    locations = split_list(options.get("baseurl", ""))
-    urls = ["file://" + url if url.startswith("/") else url for url in locations]
-    if not all("://" in url for url in urls):
-        return "its baseurl is not a list of URLs", False
-    listing = options.get("metalink") or options.get("mirrorlist")
-    if listing:
-        try:
-            urls += parse_mirrors(download(listing, options, timeout))
-        except RepositoryUnavailable as error:
-            errors.append(error)
-    for url in urls[:MAX_MIRRORS]:
-        base, separator, query = url.partition("?")
-        index = f"{base.rstrip('/')}/repodata/repomd.xml{separator}{query}"
-        try:
-            if "<repomd" in download(index, options, timeout):
-                return "", True
-            errors.append(RepositoryUnavailable("the response is not a repository index", True))
-        except RepositoryUnavailable as error:
-            errors.append(error)
-    if not errors:
-        return "it has no URL", False
-    is_certain = len(urls) <= MAX_MIRRORS and all(error.is_certain for error in errors)
-    return errors[0].problem, is_certain
-
-
-def parse_mirrors(text):
-    """Return the base URLs in a metalink or a list of mirrors."""
-    if "<metalink" in text:
-        return re.findall(r">\s*(https?://[^<\s]+)/repodata/repomd\.xml\s*<", text)
-    return re.findall(r"^\s*(\w+://\S+)", text, re.M)
-
-
-def download(url, options, timeout):
-    """Return the first 64 KiB of a URL, fetched with the ``options`` of a dnf repository.
-
-    Raises RepositoryUnavailable if that fails.
-    """
-    import ssl
-    import urllib.error
-
-    # dnf sends undefined variables unchanged. Mirror lists ignore those in their query.
-    location, _, query = url.partition("?")
-    if "$" in location:
-        raise RepositoryUnavailable("its URL has an unknown variable", False)
-    try:
-        with open_url(url, options, timeout) as response:
-            return response.read(1 << 16).decode("utf-8", "replace")
-    except urllib.error.HTTPError as error:
-        error.close()
-        # Other errors may be temporary, or dnf may renew its credentials first.
-        is_certain = error.code in (404, 410) and "$" not in query
-        raise RepositoryUnavailable(f"HTTP {error.code}", is_certain) from None
-    except urllib.error.URLError as error:
-        cause = error.reason
-    except Exception as error:
-        cause = error
-    if isinstance(cause, (ssl.SSLError, ssl.CertificateError)):
-        raise RepositoryUnavailable("TLS failed", False)
-    if isinstance(cause, socket.timeout):
-        raise RepositoryUnavailable("no answer", False)
-    if isinstance(cause, FileNotFoundError):
-        raise RepositoryUnavailable("a file does not exist", url.startswith("file:"))
-    if isinstance(cause, OSError) and cause.errno is not None:
-        is_offline = cause.errno in (errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.ENETUNREACH)
-        raise RepositoryUnavailable(
-            describe_error(cause), is_offline or isinstance(cause, socket.gaierror)
-        )
-    raise RepositoryUnavailable("the request failed", False)
-
-
-def open_url(url, options, timeout):
-    """Open a URL with the proxy, the credentials and the TLS options of a dnf repository."""
-    import base64
-    import urllib.parse
-    import urllib.request
-
-    parts = urllib.parse.urlsplit(url)
-    credentials, _, location = parts.netloc.rpartition("@")
-    credentials = urllib.parse.unquote(credentials)
-    if options.get("username"):
-        credentials = f"{options['username']}:{options.get('password', '')}"
-    request = urllib.request.Request(parts._replace(netloc=location).geturl())
-    if credentials:
-        token = base64.b64encode(credentials.encode()).decode()
-        request.add_unredirected_header("Authorization", "Basic " + token)
-    opener = urllib.request.build_opener(
-        urllib.request.ProxyHandler(select_proxies(options)),
-        urllib.request.HTTPSHandler(context=create_tls_context(options)),
-    )
-    return opener.open(request, timeout=timeout)
-
-
-def select_proxies(options):
-    """Return the proxies by URL scheme, from dnf's configuration or else the environment."""
-    import urllib.parse
-    import urllib.request
-
-    proxy = options.get("proxy", "")
-    if proxy in ("", "_none_"):
-        proxies = urllib.request.getproxies()
-    else:
-        if options.get("proxy_username"):
-            user = urllib.parse.quote(options["proxy_username"], safe="")
-            password = urllib.parse.quote(options.get("proxy_password", ""), safe="")
-            credentials = f"{user}:{password}@"
-            proxy = proxy.replace("://", "://" + credentials, 1)
-        proxies = {"all": proxy}
-    selected = {}
-    for scheme in ("http", "https", "ftp"):
-        proxy = proxies.get(scheme) or proxies.get("all") or ""
-        if proxy.startswith("socks"):
-            raise ValueError("urllib cannot use a SOCKS proxy")
-        if proxy:
-            selected[scheme] = proxy
-    return selected
-
-
-def create_tls_context(options):
-    """Return an SSL context with the CA, client certificate and checks of a dnf repository."""
-    import ssl
-
-    context = ssl.create_default_context(cafile=options.get("sslcacert") or None)
-    if not is_true(options.get("sslverify", "1")):
-        context.check_hostname = False
-        context.verify_mode = ssl.CERT_NONE
-    if options.get("sslclientcert"):
-        # With an empty password, an encrypted key fails instead of prompting.
-        context.load_cert_chain(options["sslclientcert"], options.get("sslclientkey") or None, "")
-    return context
-
-
 # The function that gathers each fact. These take milliseconds and run one after another.
 QUICK_FACTS = {
     "python": lambda host: list(sys.version_info[:3]),
@@ -1826,7 +1524,6 @@ QUICK_FACTS = {
     "system": read_os_release,
     "hostname": read_hostname,
     "uid": lambda host: os.geteuid(),
-    "has_scp": lambda host: bool(find_program("scp")),
     "machine_id": lambda host: host.read("/etc/machine-id") or "",
     "product_uuid": lambda host: host.read("/sys/class/dmi/id/product_uuid"),
     "interfaces": read_interfaces,
@@ -1868,7 +1565,6 @@ SLOW_FACTS = {
     "paths": measure_network_paths,
     "workload_paths": probe_workload_plane,
     "filters": read_firewall_rules,
-    "repositories": probe_repositories,
     "sudo_commands": list_sudo_commands,
 }
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from types import ModuleType
 
-from metalk8s_expand.platform.ssh import command, key_scan, scripts
+from metalk8s_expand.platform.ssh import command, file_copy, key_scan, scripts
 from metalk8s_expand.platform.ssh.key_scan import Scan
 from metalk8s_expand.platform.ssh.process import ProcessResult
 from metalk8s_expand.platform.ssh.scripts import ScriptResult
@@ -35,6 +35,10 @@ class SshClient:
         source = scripts.build_source(script, request)
         process = command.run_python(target, source, argument, timeout)
         return ScriptResult(target.name, script, process)
+
+    def try_copy(self, target: Target, timeout: float) -> str:
+        """Copy a file as salt-ssh does, and delete it. See ``file_copy.try_copy``."""
+        return file_copy.try_copy(target, timeout)
 
     def scan_keys(self, target: Target, timeout: float) -> Scan:
         """Fetch a host's public keys without logging in. See ``key_scan.scan`` for the errors."""

@@ -59,6 +59,10 @@ class Target:
         ``first`` are extra options, such as ``LogLevel=DEBUG``, that take precedence over all
         others.
         """
+        return ["ssh", "-T", *self.build_options(*first, connect_timeout=connect_timeout)]
+
+    def build_options(self, *first: str, connect_timeout: float) -> list[str]:
+        """Return the arguments that ``ssh`` and ``scp`` have in common."""
         options = [
             *first,
             *FORCED_OPTIONS,
@@ -69,7 +73,7 @@ class Target:
         if self.key_path:
             options.append(f"IdentityFile={self.key_path}")
         options += [f"User={self.user}", "IdentitiesOnly=yes", *self.options]
-        arguments = ["ssh", "-T"]
+        arguments = []
         for option in options:
             arguments += ["-o", option]
         return arguments

@@ -40,6 +40,8 @@ def fail_on(minion: str, states: dict[str, Any]) -> dict[str, Any]:
         ("Failed to download metadata for repo 'baseos': [Errno 28] No space left on device", "df -h --output=target,avail,iavail"),
         ("Disk Requirements:\n At least 38MB more space needed on the /usr filesystem.", "free space in /usr on w-1, or enlarge that file system"),
         ("Problem: nothing provides container-selinux needed by containerd", "dnf repolist --all"),
+        ("All matches were filtered out by exclude filtering for argument: kubelet\nError: Unable to find a match: kubelet", "/etc/dnf /etc/yum.repos.d"),
+        ("Error: Unable to find a match: kubelet-1.34.3", "dnf install --assumeno kubelet-1.34.3"),
         ("[Errno 30] Read-only file system: '/etc/kubernetes'", "dmesg --level=err,crit"),
         ("Failed to pull image", "--selector=app=repositories"),
     ],

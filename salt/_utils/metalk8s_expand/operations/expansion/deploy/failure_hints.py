@@ -12,6 +12,7 @@ import shlex
 from collections.abc import Sequence
 
 from metalk8s_expand.deployments.interface.traits import FailureRule
+from metalk8s_expand.platform import dnf_messages
 from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.states import orchestration_result
@@ -49,21 +50,10 @@ _FILE_SYSTEM_RULES = (
 # These come after the deployment's rules, which are more specific.
 _GENERAL_RULES = (
     FailureRule(
-        r"(?:problem with installed|conflicts with file from) package (?P<subject>\w[\w.+:~-]*)",
-        "if nothing on {host} needs this package, run as root there",
-        Command("dnf remove {subject}"),
-    ),
-    FailureRule(
-        r"metadata for repo(?:sitory)? ['\"](?P<subject>\w[\w.:-]*)",
+        dnf_messages.UNAVAILABLE_REPOSITORY,
         "make the repository {subject} reachable from {host}, or disable it in /etc/yum.repos.d if"
         " it is not needed; to test it, run as root there",
         Command("dnf makecache --repo={subject}"),
-    ),
-    FailureRule(
-        r"There are no enabled repositories|nothing provides |Unable to find a match",
-        "check that the BaseOS and AppStream repositories are enabled on {host}; to list the"
-        " repositories, run as root there",
-        Command("dnf repolist --all"),
     ),
     FailureRule(
         r"key has not been accepted|Accept of minion '\S+' key failed",
@@ -112,6 +102,8 @@ def _choose_hint(failure: Failure, node: str, rules: Sequence[FailureRule]) -> H
             if not rule.command:
                 return Hint(text)
             return Hint(f"{text}: ", Command(rule.command.text.format_map(values)))
+    if hint := dnf_messages.find_hint(failure.text, host):
+        return hint
     if failure.module == "service" and failure.subject:
         command = Command(f"journalctl --unit {shlex.quote(failure.subject)} --lines 30")
         return Hint(f"to see why it fails, run as root on {host}: ", command)

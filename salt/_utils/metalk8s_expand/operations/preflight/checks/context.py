@@ -23,7 +23,12 @@ from metalk8s_expand.cluster.nodes.preparation import Preparation
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide.known_profiles import DEFAULT_PROFILE
 from metalk8s_expand.deployments.interface.host_profile import HostProfile
-from metalk8s_expand.operations.preflight.checks.facts import HostFacts, InterfaceFacts
+from metalk8s_expand.operations.preflight.checks.facts import (
+    CopyResult,
+    DnfResult,
+    HostFacts,
+    InterfaceFacts,
+)
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.hints import Text
 
@@ -234,6 +239,8 @@ class ClusterFacts:
     accepts_swap: bool = False
     # Whether they refuse cgroup v1, as far as their version and the pillar tell.
     refuses_cgroup_v1: bool = False
+    # The options of their configuration that the pillar sets.
+    kubelet_options: Mapping[str, object] = field(default_factory=dict)
     # Versions whose saltenv could not be read, so their profile lacks its requirements.
     unreadable_versions: frozenset[str] = frozenset()
     # The bootstrap node's architecture in Go's notation, such as amd64.
@@ -333,6 +340,9 @@ class CheckContext:
     replaced_node: ExistingNode | None = None
     # None if the BGP port is not tested on this host.
     bgp: BgpConnections | None = None
+    # The results of ``preflight/trials.py``. None if a trial does not apply to this host.
+    copy: CopyResult | None = None
+    dnf: DnfResult | None = None
 
     @property
     def name(self) -> str:

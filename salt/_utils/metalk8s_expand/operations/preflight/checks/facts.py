@@ -6,7 +6,7 @@ attempt, such as a connection, an empty string means success and any other strin
 
 from __future__ import annotations
 
-from typing import TypedDict
+from typing import NamedTuple, TypedDict
 
 from metalk8s_expand.platform.parsing.schema import derive_schema
 
@@ -58,6 +58,8 @@ class SelinuxFacts(TypedDict):
 class _LocalFileSystem(TypedDict, total=False):
     # Missing for network file systems.
     free_mb: int
+    size_mb: int
+    inodes: int
     noexec: bool
     # None if the file system creates inodes on demand.
     free_inodes: int | None
@@ -135,30 +137,22 @@ class FirewallRules(TypedDict):
     iptables_legacy: str | None
 
 
-class RepositoryStatus(TypedDict):
-    """The result of downloading the index of one dnf repository."""
+class CopyResult(NamedTuple):
+    """The result of copying a file to the host as salt-ssh does."""
 
-    id: str
     problem: str
-    # False if dnf might succeed despite the problem.
-    is_certain: bool
-    # Whether skip_if_unavailable is set.
-    is_optional: bool
-    # The requested keywords, such as baseos, that occur in the ID, name or URL.
-    channels: list[str]
+    # False if SSH itself failed.
+    is_conclusive: bool
 
 
-class RepositoryFacts(TypedDict):
-    """The host's dnf setup, including whether each enabled repository can be reached."""
+class DnfResult(TypedDict):
+    """The response of the script ``remote/resolve_packages.py``."""
 
-    has_dnf: bool
-    enabled: list[RepositoryStatus]
-    # The enabled plugins that may add repositories or modify requests.
-    plugins: list[str]
-    # Whether the packages that the deployment needs from the OS are already installed.
-    is_prepared: bool
-    # Whether the cluster's repositories would inherit repo_gpgcheck.
-    requires_signed_index: bool
+    # One of "resolved", "failed" and "unknown", or "no-repositories" for a failure on a host that
+    # has no repositories of its own.
+    outcome: str
+    # dnf's reason, or why the outcome is unknown.
+    output: str
 
 
 class HostFacts(TypedDict):
@@ -172,7 +166,6 @@ class HostFacts(TypedDict):
     uid: int | None
     # What sudo runs for the SSH user without a password: "ALL", paths or patterns.
     sudo_commands: list[str] | None
-    has_scp: bool | None
     machine_id: str | None
     product_uuid: str | None
     interfaces: dict[str, InterfaceFacts] | None
@@ -234,7 +227,6 @@ class HostFacts(TypedDict):
     paths: dict[str, PathFacts | None] | None
     workload_paths: dict[str, WorkloadPathFacts | None] | None
     filters: FirewallRules | None
-    repositories: RepositoryFacts | None
     # How long the script ran, in seconds.
     elapsed: float | None
     # The host's clock when the script finished, in seconds since the epoch.
@@ -243,3 +235,4 @@ class HostFacts(TypedDict):
 
 # The master validates the facts, because any program on the host could have written them.
 FACTS_SCHEMA = derive_schema(HostFacts)
+DNF_SCHEMA = derive_schema(DnfResult)

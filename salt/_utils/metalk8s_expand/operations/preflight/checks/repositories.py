@@ -1,8 +1,8 @@
-"""Check the OS repositories, from which a deployment installs its packages' dependencies."""
+"""Judge dnf's attempt to resolve the deployment's packages on the host."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
 
 from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.operations.preflight.checks.context import (
@@ -10,118 +10,82 @@ from metalk8s_expand.operations.preflight.checks.context import (
     CheckFailure,
     Severity,
     UnknownFactError,
-    require_fact,
 )
-from metalk8s_expand.operations.preflight.checks.facts import RepositoryStatus
 from metalk8s_expand.operations.preflight.checks.registry import check
+from metalk8s_expand.platform import dnf_messages
 from metalk8s_expand.platform.hints import Command, Hint
 
-MAX_LISTED_REPOSITORIES = 5
+# The IDs of the cluster's own repositories start with this.
+CLUSTER_PREFIX = "metalk8s-"
+# These checks report why dnf could not be tried.
+PREREQUISITES = (
+    CheckName.OS,
+    CheckName.PRIVILEGE,
+    CheckName.DISK,
+    CheckName.FILESYSTEM,
+    CheckName.ARTIFACTS,
+)
 
 
 @check(CheckName.REPOSITORIES)
 def check_repositories(host: CheckContext) -> CheckFailure | None:
-    """Check that the host can read its OS repositories, if the deployment installs packages.
-
-    It is an error only if dnf would certainly fail.
-    """
-    required = host.profile.os_repositories
-    if required is None:
+    """Check that the host's dnf can resolve the deployment's packages, without installing them."""
+    if host.dnf is None or host.dnf["outcome"] == "resolved":
         return None
-    wanted = f"working {required.description}"
-    dnf = require_fact(host.facts.get("repositories"), "repositories")
-    enabled = dnf["enabled"]
-    if not enabled and not dnf["has_dnf"]:
-        raise UnknownFactError(
-            "the host has no dnf, so its repositories were not tested",
-            "use a supported system",
-            (CheckName.OS,),
-        )
-    if dnf["requires_signed_index"] and not host.has_software:
-        return CheckFailure(
-            "repo_gpgcheck is on for all repositories",
-            "off for those of the cluster, whose metadata is not signed",
-            "on the host, move repo_gpgcheck=1 from /etc/dnf/dnf.conf to each section in"
-            " /etc/yum.repos.d",
-            code="repositories-signature-required",
-        )
-    # Plugins can add repositories and rewrite their URLs.
-    is_conclusive = not dnf["plugins"] and not host.has_software
-    if not enabled:
-        return _report_none_enabled(host, wanted, is_conclusive and not dnf["is_prepared"])
-    failed = [repo for repo in enabled if repo["problem"]]
-    if failed:
-        required_repo_fails = any(repo["is_certain"] and not repo["is_optional"] for repo in failed)
-        all_repos_fail = all(repo["problem"] and repo["is_certain"] for repo in enabled)
-        dnf_fails = required_repo_fails or (all_repos_fail and not dnf["is_prepared"])
-        return _report_failed(host, failed, wanted, is_conclusive and dnf_fails)
-    missing = []
-    for channel in required.channels_by_system.get(host.distribution, required.channels):
-        if not any(channel in repo["channels"] for repo in enabled):
-            missing.append(channel)
-    if missing:
-        raise UnknownFactError(
-            f"no enabled repository is recognizable as {' or '.join(missing)}",
-            Hint(
-                "enable what is missing, unless a mirror has it under another name; to list the"
-                " repositories, run on the host: ",
-                Command("dnf repolist --all"),
-            ),
-        )
-    return None
-
-
-def _report_none_enabled(host: CheckContext, wanted: str, is_fatal: bool) -> CheckFailure:
-    release = host.facts.get("system")
-    severity = Severity.ERROR if is_fatal else Severity.WARNING
-    if release and release.get("id") == "rhel":
+    output = host.dnf["output"]
+    if host.dnf["outcome"] == "unknown":
+        raise _build_unknown(output)
+    found = f"dnf reports: {output}"
+    wanted = f"dnf can install the packages of version {host.node.version}"
+    severity = Severity.WARNING if host.has_software else Severity.ERROR
+    is_missing = re.search(dnf_messages.MISSING_PACKAGE, output)
+    unavailable = re.search(dnf_messages.UNAVAILABLE_REPOSITORY, output)
+    # A repository that dnf may skip only explains a missing package.
+    if unavailable and (is_missing or dnf_messages.SKIPPED_REPOSITORIES not in output):
+        return _report_repository(host, unavailable["subject"], found, wanted)
+    if is_missing and host.dnf["outcome"] == "no-repositories":
         hint = Hint(
-            "add a mirror in /etc/yum.repos.d, or run as root on the host: ",
-            Command("subscription-manager register && dnf makecache"),
+            "enable the host's OS repositories, which on RHEL takes a registration or a mirror; to"
+            " list them, run as root on the host: ",
+            Command("dnf repolist --all"),
         )
-        return CheckFailure(
-            "no OS repository is enabled",
-            wanted,
-            hint,
-            severity,
-            code="repositories-none-enabled",
-        )
-    return CheckFailure(
-        "no OS repository is enabled",
-        wanted,
-        Hint(
-            "enable them in /etc/yum.repos.d; to test them, run as root on the host: ",
-            Command("dnf makecache"),
-        ),
-        severity,
-        code="repositories-none-enabled",
-    )
+        return CheckFailure(found, wanted, hint, severity, code="repositories-none-enabled")
+    # The deployment has its own ways to replace the packages of another release.
+    if host.preparation and host.preparation.version != host.node.version:
+        severity = Severity.WARNING
+    general = Hint("fix what dnf reports on the host, and then run: ", host.node.command())
+    advice = dnf_messages.find_hint(output, "the host") or general
+    return CheckFailure(found, wanted, advice, severity, code="repositories-dnf-failed")
 
 
-def _report_failed(
-    host: CheckContext, failed: Sequence[RepositoryStatus], wanted: str, is_fatal: bool
-) -> CheckFailure:
-    problems = [f"{repo['id']}: {repo['problem']}" for repo in failed[:MAX_LISTED_REPOSITORIES]]
-    if len(failed) > MAX_LISTED_REPOSITORIES:
-        problems.append(f"and {len(failed) - MAX_LISTED_REPOSITORIES} more")
-    severity = Severity.ERROR if is_fatal else Severity.WARNING
-    if host.cluster.has_proxy:
+def _build_unknown(reason: str) -> UnknownFactError:
+    return UnknownFactError(f"could not resolve the packages: {reason}", None, PREREQUISITES)
+
+
+def _report_repository(host: CheckContext, name: str, found: str, wanted: str) -> CheckFailure:
+    """Report a repository whose metadata dnf could not read."""
+    severity = Severity.WARNING if host.has_software else Severity.ERROR
+    if not name.startswith(CLUSTER_PREFIX):
         hint = Hint(
-            "check proxy in /etc/dnf/dnf.conf, since dnf does not use the proxies of"
-            " bootstrap.yaml; to test it, run as root on the host: ",
-            Command("dnf makecache"),
+            f"correct the URL of {name} or the network path to it, or disable that repository if it"
+            " is not needed; to test it, run as root on the host: ",
+            Command(f"dnf makecache --repo={name}"),
         )
-        return CheckFailure(
-            "; ".join(problems), wanted, hint, severity, code="repositories-unavailable"
-        )
+        if host.cluster.has_proxy:
+            hint = Hint(
+                "check proxy in /etc/dnf/dnf.conf, since dnf does not use the proxies of"
+                " bootstrap.yaml; to test it, run as root on the host: ",
+                Command(f"dnf makecache --repo={name}"),
+            )
+        return CheckFailure(found, wanted, hint, severity, code="repositories-unavailable")
+    if "GPG" not in found:
+        # The deployment need not use every repository that the cluster serves.
+        raise _build_unknown(found)
     return CheckFailure(
-        "; ".join(problems),
+        found,
         wanted,
-        Hint(
-            "correct their URLs in /etc/yum.repos.d or the network path to them, or set enabled=0"
-            " for those that are not needed; to test them, run as root on the host: ",
-            Command("dnf makecache"),
-        ),
+        "the cluster's metadata is not signed; on the host, move repo_gpgcheck=1 from"
+        " /etc/dnf/dnf.conf to each section in /etc/yum.repos.d",
         severity,
-        code="repositories-unavailable",
+        code="repositories-signature-required",
     )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import re
 import shlex
 from collections.abc import Mapping, Sequence
 
@@ -19,6 +21,8 @@ from metalk8s_expand.operations.preflight.checks.context import (
 from metalk8s_expand.operations.preflight.checks.facts import DirectoryFacts
 from metalk8s_expand.operations.preflight.checks.registry import check
 from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.kubernetes import quantities
+from metalk8s_expand.platform.parsing.schema import as_mapping
 
 CONTAINERD = "/var/lib/containerd"
 KUBELET = "/var/lib/kubelet"
@@ -26,6 +30,16 @@ ETCD = "/var/lib/etcd"
 DATA_DIRECTORIES = (CONTAINERD, KUBELET, ETCD)
 _SOFTWARE_DIRECTORIES = [path for profile in ALL_PROFILES for path in profile.footprint]
 DIRECTORIES = tuple(dict.fromkeys((*DATA_DIRECTORIES, *_SOFTWARE_DIRECTORIES)))
+# What the kubelet calls the file system of each directory.
+KUBELET_FILESYSTEMS = {KUBELET: "nodefs", CONTAINERD: "imagefs"}
+# The kubelet's defaults, which neither deployment changes.
+DEFAULT_EVICTION_HARD = {
+    "nodefs.available": "10%",
+    "nodefs.inodesFree": "5%",
+    "imagefs.available": "15%",
+    "imagefs.inodesFree": "5%",
+}
+DISK_PRESSURE_CODE = "disk-pressure"
 SUITABLE_FILESYSTEMS = ("ext4", "xfs", "btrfs", "zfs", "f2fs", "ext3")
 # The container runtime uses overlayfs, which works neither on another overlay nor on a network
 # file system. In-memory file systems lose their data on reboot.
@@ -74,6 +88,7 @@ def check_disk(host: CheckContext) -> CheckFailure | None:
 
     The configurable thresholds apply to the file systems that hold images, Pods and etcd's data.
     The other file systems only need space for the software that the deployment installs.
+    Those of images and Pods must also stay above the kubelet's eviction thresholds.
     """
     directories = _get_reported_directories(host)
     paths_by_mount: dict[str, list[str]] = {}
@@ -84,13 +99,18 @@ def check_disk(host: CheckContext) -> CheckFailure | None:
     unmeasured = []
     hints = []
     severity = Severity.WARNING
+    code: str | None = DISK_PRESSURE_CODE
     for mount, paths in paths_by_mount.items():
-        required = _compute_required_space(host, paths)
-        shortage = _find_shortage({path: directories[path] for path in paths}, required)
+        on_mount = {path: directories[path] for path in paths}
+        configured = _compute_required_space(host, paths)
+        required = DiskUsage(*map(max, configured, _compute_eviction_limit(host, on_mount)))
+        shortage = _find_shortage(on_mount, required)
         if shortage:
             shortages.append(shortage)
             requirements.append(f"{required.megabytes} MB and {required.inodes} inodes at {mount}")
-            hints.append(_format_shortage_hint(directories[paths[0]], paths, required))
+            hints.append(_format_shortage_hint(directories[paths[0]], paths, required, configured))
+            if _find_shortage(on_mount, configured):
+                code = None
             # If an earlier run has installed the software, that may be what used up the
             # space, so a shortage outside the data directories is only a warning.
             if any(path in DATA_DIRECTORIES for path in paths) or not host.has_software:
@@ -100,7 +120,9 @@ def check_disk(host: CheckContext) -> CheckFailure | None:
     if shortages:
         free_space_or_inodes = "; ".join(hints)
         hint = f"on the host, {free_space_or_inodes}"
-        return CheckFailure("; ".join(shortages), "; ".join(requirements), hint, severity)
+        return CheckFailure(
+            "; ".join(shortages), "; ".join(requirements), hint, severity, code=code
+        )
     _require_directories(host)
     if unmeasured:
         raise UnknownFactError(
@@ -127,18 +149,20 @@ def _find_shortage(directories: Mapping[str, DirectoryFacts], required: DiskUsag
 
 
 def _format_shortage_hint(
-    directory: DirectoryFacts, paths: Sequence[str], required: DiskUsage
+    directory: DirectoryFacts, paths: Sequence[str], required: DiskUsage, configured: DiskUsage
 ) -> str:
     """Return what to do about the file system of ``paths``, which lacks space or inodes."""
     mount = directory["mount"]
     free_mb = directory.get("free_mb")
     if free_mb is not None and free_mb < required.megabytes:
         hint = f"free {required.megabytes - free_mb} MB in {mount} or enlarge it"
-        threshold = "disk_mb"
+        threshold = "disk_mb" if required.megabytes == configured.megabytes else None
     else:
         hint = f"delete files in {mount} to free inodes, or enlarge it"
-        threshold = "disk_inodes"
-    if any(path in DATA_DIRECTORIES for path in paths):
+        threshold = "disk_inodes" if required.inodes == configured.inodes else None
+    if threshold is None:
+        hint += " (with less, the kubelet reaches its eviction threshold and reports DiskPressure)"
+    elif any(path in DATA_DIRECTORIES for path in paths):
         hint += f" (the limit is preflight:thresholds:{threshold})"
     return hint
 
@@ -160,6 +184,48 @@ def _compute_required_space(host: CheckContext, paths: Sequence[str]) -> DiskUsa
             # The host had the full amount before its packages and images took their share.
             return DiskUsage(megabytes // 2, inodes // 2)
     return DiskUsage(megabytes, inodes)
+
+
+def _compute_eviction_limit(
+    host: CheckContext, directories: Mapping[str, DirectoryFacts]
+) -> DiskUsage:
+    """Return what a file system needs now, so that the deployed node has no DiskPressure."""
+    megabytes = inodes = 0
+    for path, name in KUBELET_FILESYSTEMS.items():
+        if path not in directories:
+            continue
+        total_bytes = directories[path].get("size_mb", 0) << 20
+        total_inodes = directories[path].get("inodes", 0)
+        for thresholds in _list_eviction_thresholds(host):
+            free_bytes = _parse_threshold(thresholds.get(f"{name}.available"), total_bytes)
+            free_inodes = _parse_threshold(thresholds.get(f"{name}.inodesFree"), total_inodes)
+            megabytes = max(megabytes, math.ceil(free_bytes / (1 << 20)))
+            inodes = max(inodes, free_inodes)
+    # A host that is wiped first keeps its packages, so they take no more space.
+    if host.has_own_minion:
+        return DiskUsage(megabytes, inodes)
+    software = [usage for path, usage in host.profile.footprint.items() if path in directories]
+    return DiskUsage(
+        megabytes and megabytes + sum(usage.megabytes for usage in software),
+        inodes and inodes + sum(usage.inodes for usage in software),
+    )
+
+
+def _list_eviction_thresholds(host: CheckContext) -> list[Mapping[str, object]]:
+    """Return the kubelet's hard and soft thresholds. Either kind causes DiskPressure."""
+    options = {**host.cluster.kubelet_options, **host.profile.requirements.kubelet_options}
+    hard = as_mapping(options.get("evictionHard"))
+    if options.get("evictionHard") is None or options.get("mergeDefaultEvictionSettings"):
+        hard = {**DEFAULT_EVICTION_HARD, **hard}
+    return [hard, as_mapping(options.get("evictionSoft"))]
+
+
+def _parse_threshold(threshold: object, total: int) -> int:
+    """Convert a percentage of ``total``, or a quantity such as 1Gi. Anything else counts as 0."""
+    # For the kubelet, 100% turns a threshold off, so it does not match.
+    if match := re.fullmatch(r"(\d{1,2}(?:\.\d+)?)%", str(threshold)):
+        return math.ceil(total * float(match[1]) / 100)
+    return quantities.parse_resources({"free": str(threshold)})["free"] // 1000 if threshold else 0
 
 
 @check(CheckName.FILESYSTEM)

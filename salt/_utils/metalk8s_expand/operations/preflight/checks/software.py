@@ -5,6 +5,7 @@ A saltenv's lists of packages, services and ports take precedence over those in 
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Mapping, Sequence
 
@@ -22,6 +23,7 @@ from metalk8s_expand.operations.preflight.checks.context import (
     CheckContext,
     CheckFailure,
     Severity,
+    UnknownFactError,
     require_fact,
 )
 from metalk8s_expand.operations.preflight.checks.registry import check
@@ -160,25 +162,36 @@ def _resolve_address(host: CheckContext, rule: RequiredPort) -> str:
 @check(CheckName.PACKAGES)
 def check_packages(host: CheckContext) -> CheckFailure | None:
     """Check that no other container runtime or kubelet is installed, a kubelet
-    package still has its directory for static Pods, and salt-ssh finds scp.
+    package still has its directory for static Pods, and salt-ssh can copy a file.
 
     If the saltenv rejects only some versions of a package, finding that package is a warning.
     """
     conflict = None if host.keeps_installation else _find_conflicting_packages(host)
     if conflict and conflict.severity == Severity.ERROR:
         return conflict
-    return _find_missing_directories(host) or _find_missing_scp(host) or conflict
+    return _find_missing_directories(host) or _check_copy(host) or conflict
 
 
-def _find_missing_scp(host: CheckContext) -> CheckFailure | None:
-    if not host.needs_salt_ssh or require_fact(host.facts.get("has_scp"), "scp"):
+def _check_copy(host: CheckContext) -> CheckFailure | None:
+    if host.copy is None or not host.copy.problem:
         return None
-    return CheckFailure(
-        "no scp",
-        "scp, with which salt-ssh copies files",
-        Hint("run as root on the host: ", Command("dnf install openssh-clients")),
-        code="packages-no-scp",
+    problem = host.copy.problem
+    if not host.copy.is_conclusive:
+        raise UnknownFactError(f"could not try to copy a file: {problem}")
+    found = f"the master cannot copy a file to the host: {problem}"
+    wanted = "a working scp, with which salt-ssh copies files"
+    if re.search(r"scp: (command )?not found", problem):
+        hint = Hint("run as root on the host: ", Command("dnf install openssh-clients"))
+        return CheckFailure(found, wanted, hint, code="packages-no-scp")
+    # scp names the file only if the transfer has begun.
+    advice = "give sshd a working sftp subsystem, such as internal-sftp, and reload it"
+    if "/var/tmp/" in problem:
+        advice = "let the SSH user write to /var/tmp, also over SFTP"
+    hint = Hint(
+        f"{advice}; to see sshd's current subsystem, run as root on the host: ",
+        Command("sshd -T | grep -i ^subsystem"),
     )
+    return CheckFailure(found, wanted, hint, code="packages-copy-failed")
 
 
 def _find_missing_directories(host: CheckContext) -> CheckFailure | None:
@@ -204,7 +217,7 @@ def _find_conflicting_packages(host: CheckContext) -> CheckFailure | None:
     queried = list_packages_to_query(requirements)
     packages = require_fact(host.facts.get("packages"), "packages")
     installed = [name for name in packages if name in queried]
-    if host.preparation and host.profile.os_repositories:
+    if host.preparation and host.profile.installs_packages:
         # A release may list the packages of an earlier one, which preparing the host again
         # replaces. The deployment's own checks judge the result.
         installed = [name for name in installed if name not in PREPARED_PACKAGES]

@@ -26,6 +26,7 @@ from metalk8s_expand.operations.preflight.checks.context import (
     Endpoint,
     ExistingNode,
 )
+from metalk8s_expand.operations.preflight.checks.facts import CopyResult, DnfResult
 from metalk8s_expand.operations.preflight.findings import Finding
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from tests.unit.metalk8s_expand.operations.preflight.checks import firewalls
@@ -41,12 +42,14 @@ EXT4 = {
     "type": "ext4",
     "read_only": False,
     "free_mb": 50_000,
+    "inodes": 3_500_000,
     "free_inodes": 3_000_000,
 }
 MASTER_KEY = "-----BEGIN PUBLIC KEY-----\nbWFzdGVy\n-----END PUBLIC KEY-----"
 MINION_KEY = "-----BEGIN PUBLIC KEY-----\nbWluaW9u\n-----END PUBLIC KEY-----"
 FILTERS = json.loads(firewalls.RECORDING.read_text(encoding="utf-8"))
-REPOSITORY = {"id": "os", "problem": "", "is_certain": True, "is_optional": False, "channels": ["baseos", "appstream", "extras"]}  # fmt: skip
+UNAVAILABLE: DnfResult = {"outcome": "failed", "output": "Error: Failed to download metadata for repo 'os': 404"}  # fmt: skip
+EXCLUDED: DnfResult = {"outcome": "failed", "output": "All matches were filtered out by exclude filtering for argument: kubelet"}  # fmt: skip
 
 
 def interface(*addresses: str, **changes: Any) -> dict[str, Any]:
@@ -62,7 +65,6 @@ FACTS: dict[str, Any] = {
     "hostname": NAME,
     "uid": 0,
     "sudo_commands": ["ALL"],
-    "has_scp": True,
     "machine_id": "a" * 32,
     "product_uuid": UUID,
     "interfaces": {
@@ -119,13 +121,6 @@ FACTS: dict[str, Any] = {
     "paths": {"10.200.0.10": {"gateway": "", "mtu": 1500, "passes": True}},
     "workload_paths": {},
     "filters": FILTERS["no rules"],
-    "repositories": {
-        "has_dnf": True,
-        "enabled": [REPOSITORY],
-        "plugins": [],
-        "is_prepared": False,
-        "requires_signed_index": False,
-    },
     "elapsed": 0.1,
     "time": NOW,
 }
@@ -182,6 +177,7 @@ def host(
     cluster: ClusterFacts = CLUSTER,
     inbound: Mapping[str, Mapping[int, str]] = INBOUND,
     thresholds: Thresholds | None = None,
+    dnf: DnfResult | None = None,
 ) -> CheckContext:
     """Return the context of a host with changed facts; by default a good control-plane host."""
     return CheckContext(
@@ -192,6 +188,7 @@ def host(
         cluster,
         inbound,
         thresholds or Thresholds(),
+        dnf=dnf,
     )
 
 
@@ -227,7 +224,9 @@ def cluster_with_node(name: str, **changes: Any) -> ClusterFacts:
 
 
 def directory_with(path: str, **changes: Any) -> dict[str, Any]:
-    return {f"directories|{path}": {**EXT4, **changes}}
+    """Return a change of the facts. By default, the file system is half empty."""
+    size_mb = 2 * (changes.get("free_mb") or 50_000)
+    return {f"directories|{path}": {**EXT4, "size_mb": size_mb, **changes}}
 
 
 CONTAINERD, KUBELET, ETCD = "/var/lib/containerd", "/var/lib/kubelet", "/var/lib/etcd"
@@ -409,8 +408,9 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("bgp", E, "timed out", replace(host(), bgp=BgpConnections(f"{ADDRESS}:179", "timed out", {}))),
     ("firewall", E, "the chain inet site base drops TCP 10250, TCP 6443", host({"filters": FILTERS["nft: input, reject"]})),
     ("firewall", E, "the chain ip filter FORWARD drops the traffic of Pods", host({"filters": FILTERS["iptables-nft: forward policy"]})),
-    ("repositories", E, "no OS repository", metalk8s({"repositories|enabled": []})),
-    ("repositories", W, "no OS repository", metalk8s({"repositories|enabled": [], "repositories|is_prepared": True})),
+    ("repositories", E, "exclude filtering", replace(metalk8s({}), dnf=EXCLUDED)),
+    ("repositories", W, "404", replace(metalk8s({"minion_id": NAME}), dnf=UNAVAILABLE)),
+    ("packages", E, "Connection closed", replace(metalk8s({}), copy=CopyResult("scp: Connection closed", True))),
     ("dns", E, "store.example.com: the name does not resolve",
      host({"resolve": {"store.example.com": "the name does not resolve"}, "connections|store.example.com:80": None},
           cluster=NAMED)),

@@ -244,7 +244,10 @@ UNKNOWN: list[tuple[list[str], CheckContext]] = [
     (["mtu"], host({"paths|10.200.0.10|passes": None})),
     (["firewall"], host({"filters": None})),
     (["packages"], metalk8s({"missing_directories": None})),
-    (["repositories"], metalk8s({"repositories": None})),
+    (
+        ["repositories"],
+        dataclasses.replace(metalk8s({}), dnf={"outcome": "unknown", "output": "too slow"}),
+    ),
     (["network"], host(cluster=cluster_with(pod_cidr=None))),
     (
         ["planes"],

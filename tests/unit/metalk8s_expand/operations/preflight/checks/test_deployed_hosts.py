@@ -47,14 +47,15 @@ def test_remains_of_the_node_that_is_wiped_first_are_accepted(wiped_node, passes
     ("check", "fault"),
     [
         ("packages", {"packages": ["docker"]}),
-        ("repositories", {"repositories|enabled": [{**hosts.REPOSITORY, "problem": "HTTP 404"}]}),
+        ("repositories", {}),
         ("dns", {"name_servers": {"127.0.0.1": True}}),
     ],
 )
 def test_fault_that_survives_a_wipe_is_an_error_before_it(check, fault):
     changes = {"system": hosts.ROCKY["system"], **fault}
     node = hosts.node(node_roles=("infra",))
+    dnf = hosts.UNAVAILABLE if check == "repositories" else None
     wiping = replace(hosts.METALK8S, wiped_node=hosts.NAME)
 
-    assert list_errors(hosts.METALK8S, changes, node=node) == []
-    assert list_errors(wiping, changes, node=node) == [check]
+    assert list_errors(hosts.METALK8S, changes, node=node, dnf=dnf) == []
+    assert list_errors(wiping, changes, node=node, dnf=dnf) == [check]

@@ -24,9 +24,9 @@ INSTALLED = {
 both_deployments = pytest.mark.parametrize("cluster", [hosts.CLUSTER, hosts.METALK8S])
 
 
-def run_checks(cluster, changes, name=hosts.NAME, **preparation):
+def run_checks(cluster, changes, name=hosts.NAME, dnf=None, **preparation):
     cluster = replace(cluster, preparations={name: replace(PREPARATION, **preparation)})
-    return hosts.run_checks(hosts.host({**INSTALLED, **changes}, cluster=cluster))
+    return hosts.run_checks(hosts.host({**INSTALLED, **changes}, cluster=cluster, dnf=dnf))
 
 
 @both_deployments
@@ -71,10 +71,11 @@ def test_later_fault_is_an_error(cluster, check, fault):
     ]
 
 
-@pytest.mark.parametrize(("version", "severity"), [("2.0", "warning"), ("1.0", "error")])
-def test_repositories_are_required_to_prepare_it_again(version, severity):
-    fault = {"repositories|enabled": [{**hosts.REPOSITORY, "problem": "HTTP 404"}]}
-    [finding] = run_checks(hosts.METALK8S, fault, version=version)
+@pytest.mark.parametrize(
+    ("dnf", "severity"), [(hosts.EXCLUDED, hosts.W), (hosts.UNAVAILABLE, hosts.E)]
+)
+def test_repositories_are_required_to_prepare_it_for_another_version(dnf, severity):
+    [finding] = run_checks(hosts.METALK8S, {}, dnf=dnf, version="1.0")
     assert finding.severity == severity
 
 

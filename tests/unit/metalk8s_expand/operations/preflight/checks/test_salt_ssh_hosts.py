@@ -31,8 +31,6 @@ ONLY_PYTHON = {"sudo_commands": ["/usr/bin/python3"]}
         (NOEXEC, NEW_MASTER, []),
         (NOEXEC, {**NEW_MASTER, "adjusts_deployment": False}, [("filesystem-noexec", E)]),
         (directory_with("/opt", noexec=True), NEW_MASTER, [("filesystem-noexec", E)]),
-        ({"has_scp": False}, {}, [("packages-no-scp", E)]),
-        ({"repositories|requires_signed_index": True}, {}, [("repositories-signature-required", E)]),
         (ONLY_PYTHON, {}, [("privilege-sudo-restricted", E)]),
         ({"sudo_commands": ["/bin/yum"]}, {}, []),
         ({"sudo_commands": ["ALL", "!/bin/yum"]}, {}, [("privilege-sudo-restricted", E)]),
@@ -46,5 +44,5 @@ def test_findings(facts, cluster, expected):
     assert [(each.code, each.severity) for each in hosts.run_checks(host)] == expected
 
 
-def test_standalone_deployment_needs_neither_scp_nor_yum():
-    assert hosts.checks(hosts.host({"has_scp": False, **ONLY_PYTHON})) == []
+def test_standalone_deployment_needs_no_yum():
+    assert hosts.checks(hosts.host(ONLY_PYTHON)) == []
