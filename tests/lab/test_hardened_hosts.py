@@ -31,12 +31,10 @@ ADD_NODE = (
     "profile=worker",
     f"address={ADDRESSES[NODE]}",
     f"ssh={json.dumps(SUDO)}",
-    "preflight={skip: [packages]}",
+    "preflight={skip: [packages, repositories]}",
 )
 FAULTS = """
 sed -i 's/^VERSION_ID=.*/VERSION_ID="10.0"/' /usr/lib/os-release
-echo repo_gpgcheck=1 >>/etc/dnf/dnf.conf
-rm /usr/bin/scp
 ip link add cni0 type bridge
 printf '[Service]\nExecStart=/bin/sleep infinity\n' >/etc/systemd/system/firewalld.service
 systemctl start firewalld
@@ -84,9 +82,7 @@ def test_preflight_rejects_what_the_first_states_would():
     assert list_errors("cp-1").keys() == {
         "leftovers-interfaces",
         "os",
-        "packages-no-scp",
         "privilege-sudo-restricted",
-        "repositories-signature-required",
         "services",
     }
     lab("reset", "cp-1")

@@ -373,7 +373,7 @@ def test_malformed_facts_fail_only_their_own_host() -> None:
 
 def test_every_check_has_a_fault() -> None:
     # The standalone deployment has neither check. See test_network_planes.py for ``bgp``, and
-    # test_hardened_hosts.py for ``repositories``.
+    # test_preflight_trials.py for ``repositories``.
     missing = set(CheckName) ^ {"bgp", "repositories", *(fault.check for fault in FAULTS)}
     assert not missing, f"add a fault of a real host to FAULTS for {missing}"
 
