@@ -77,7 +77,7 @@ def test_healthy_host_passes_and_keeps_no_trace(name):
         pytest.param("dnf install --assumeyes podman", DNF_FAILED, "requires runc", "Removing", id="conflict"),
         pytest.param(REMOTE_REPOSITORY, UNAVAILABLE, "'rocky'", "Curl error", id="unreachable"),
         pytest.param(f"{REMOTE_REPOSITORY}; echo proxy=http://127.0.0.1:2 >>{DNF_CONF}", UNAVAILABLE, "port 2", "Curl error", id="proxy", marks=pytest.mark.full),
-        pytest.param(f"echo enabled=0 >>{REPO_FILE}", "repositories-none-enabled", "container-selinux", "disabled", id="none enabled"),
+        pytest.param(f"echo enabled=0 >>{REPO_FILE}", "repositories-none-enabled", "python3.12", "disabled", id="none enabled"),
         pytest.param(f"echo repo_gpgcheck=1 >>{DNF_CONF}; echo repo_gpgcheck=0 >>{REPO_FILE}", "repositories-signature-required", "GPG", None, id="signature"),
     ],
 )  # fmt: skip
