@@ -1,0 +1,240 @@
+"""Workloads that do not come back, and Pods that do not leave. Each suggested command is run."""
+
+import json
+
+import pytest
+
+from tests.lab import drain_workloads as workloads
+from tests.lab.clusters import runs_on
+from tests.lab.drain_workloads import LABEL, NODE, api_object, budget, create, workload
+from tests.lab.hosts import PILLAR, get, is_true, kubectl, on, run_successfully, runner, until
+from tests.lab.imitation import METALK8S_134, installed
+from tests.lab.snapshots import changes, keeps, snapshot
+from tests.lab.test_metalk8s import applied
+from tests.lab.test_node_changes import ADDRESSES, write_declaration
+
+pytestmark = [pytest.mark.slow, runs_on(METALK8S_134)]
+
+ANYWHERE = {"nodeSelector": {}, "tolerations": [{"key": f"node-role.kubernetes.io/{role}", "operator": "Exists"} for role in ("bootstrap", "infra", "master", "etcd")]}  # fmt: skip
+DNS = ("--namespace=kube-system", "--selector=k8s-app=kube-dns")
+NO_DELETIONS = """
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingWebhookConfiguration
+metadata: {name: no-deletions}
+webhooks:
+  - name: no-deletions.example.com
+    admissionReviewVersions: [v1]
+    sideEffects: None
+    clientConfig: {service: {namespace: default, name: no-backend}}
+    objectSelector: {matchLabels: {drain-test: guarded}}
+    rules: [{apiGroups: [""], apiVersions: [v1], operations: [DELETE], resources: [pods]}]
+"""
+# Logs whether each endpoint of CoreDNS is ready, once per change.
+WATCH_DNS = (
+    "kubectl get endpointslices --namespace=kube-system"
+    " --selector=kubernetes.io/service-name=kube-dns --watch"
+    """ --output=jsonpath='{.endpoints[*].conditions.ready}{"\\n"}' > /root/dns.log"""
+)
+
+
+@snapshot(installed)
+def worker_added(cluster):
+    run_successfully("expand", NODE)
+
+
+@snapshot(worker_added)
+def worker_removed(cluster):
+    run_successfully("remove_node", NODE)
+
+
+def start(*objects, namespace="default"):
+    """Create workloads, and wait until each has a Pod on the worker. Only new ones may go elsewhere."""
+    kubectl("cordon", "bootstrap")
+    for obj in objects:
+        obj["metadata"]["namespace"] = namespace
+    create(*objects)
+    count = sum(obj["kind"] in ("Deployment", "StatefulSet", "Job") for obj in objects)
+
+    def have_started():
+        pods = get("pods", f"--namespace={namespace}", f"--selector={LABEL}")["items"]
+        return sum(pod["status"]["phase"] == "Running" for pod in pods) >= count
+
+    until("the Pods to start", have_started)
+    kubectl("uncordon", "bootstrap")
+
+
+def with_container(obj, **settings):
+    obj["spec"]["template"]["spec"]["containers"][0].update(settings)
+    return obj
+
+
+def follow(commands):
+    for command in commands:
+        on("bootstrap" if command.startswith("kubectl") else NODE, "sh", "-c", command, timeout=30)
+
+
+def list_messages(result, code):
+    details = result.get("warning_details") or result.get("note_details", ())
+    return [each for each in details if each["code"] == code]
+
+
+def list_dns_nodes():
+    pods = [pod for pod in get("pods", *DNS)["items"] if "deletionTimestamp" not in pod["metadata"]]
+    return sorted(pod["spec"]["nodeName"] for pod in pods if is_true(pod, "Ready"))
+
+
+@keeps(worker_added)
+def test_advice_releases_each_blocked_pod():
+    hook = {"preStop": {"exec": {"command": ["sleep", "3600"]}}}
+    hooked = with_container(workload("hooked", terminationGracePeriodSeconds=3600), lifecycle=hook)
+    objects = [
+        *(workload("crashing", command=["false"]), budget("crashing", "crashing", 0)),
+        *(hooked, workload("slow", terminationGracePeriodSeconds=3600)),
+        workload("held", finalizers=["example.com/hold"]),
+    ]
+    try:
+        start(*objects)
+        _, plan, _ = runner("remove_node", NODE, "dry_run=True")
+        code, report, process = runner("remove_node", NODE, "drain_timeout_s=12")
+        blocked = {each["pod"].split("/")[1].split("-")[0]: each for each in report["blocked_pods"]}
+        assert code == 7
+        assert len(plan["blocked_pods"]) == len(blocked) == 4
+        assert "preStop" in blocked["hooked"]["detail"]
+        assert "code 1" in blocked["crashing"]["detail"]
+        print(process.stderr, json.dumps(blocked, indent=1))
+
+        follow(command for each in blocked.values() for command in each["commands"])
+
+        until("the drain to be free", lambda: not list_blocked_pods(), timeout=30)
+        assert on(NODE, "pgrep", "--full", "^sleep 3600", check=False).stdout == ""
+    finally:
+        workloads.delete_all()
+        run_successfully("expand", NODE)
+
+
+def list_blocked_pods():
+    return runner("remove_node", NODE, "dry_run=True")[1]["blocked_pods"]
+
+
+@keeps(worker_added)
+def test_plan_warns_about_the_pod_that_needs_a_removed_label():
+    declaration = on("bootstrap", "cat", PILLAR).stdout
+    try:
+        entry = {"profile": "worker", "address": ADDRESSES[NODE], "labels": {"disk": "ssd"}}
+        write_declaration({NODE: entry})
+        run_successfully("register", NODE)
+        start(workload("picky", nodeSelector={"disk": "ssd"}))
+    finally:
+        on("bootstrap", "tee", PILLAR, stdin=declaration)
+
+    try:
+        plan = run_successfully("plan", NODE)
+
+        assert "default/picky-" in list_messages(plan, "evicts-pods")[0]["message"]
+        assert "default/picky-" in list_messages(plan, "pods-unschedulable")[0]["message"]
+    finally:
+        workloads.delete_all()
+        run_successfully("expand", NODE)
+
+
+@changes(worker_added, into=worker_removed)
+def test_removal_names_the_workloads_that_do_not_come_back():
+    for namespace in ("late", "full"):
+        kubectl("create", "namespace", namespace)
+    start(workload("late", **ANYWHERE), workload("db", "StatefulSet", **ANYWHERE), namespace="late")
+    kubectl("--namespace=late", "create", "quota", "late", "--hard=requests.memory=1Gi")
+    memory = {"requests": {"memory": "16Mi"}}
+    start(with_container(workload("full", **ANYWHERE), resources=memory), namespace="full")
+    kubectl("--namespace=full", "create", "quota", "full", "--hard=requests.memory=16Mi")
+    kubectl("create", "secret", "generic", "lost")
+    job = {"backoffLimit": 0, "template": workloads.pod_template("job", restartPolicy="Never")}
+    probe = {"exec": {"command": ["true"]}, "initialDelaySeconds": 600}
+    start(
+        workload("healthy", **ANYWHERE),
+        workload("pinned"),
+        with_container(workload("secret", **ANYWHERE), envFrom=[{"secretRef": {"name": "lost"}}]),
+        with_container(workload("slow", **ANYWHERE), readinessProbe=probe),
+        api_object("batch/v1", "Job", "job", job),
+    )
+    kubectl("delete", "secret", "lost")
+
+    plan = run_successfully("remove_node", NODE, "dry_run=True")
+    report = run_successfully("remove_node", NODE)
+
+    print(json.dumps(report["unrecovered_workloads"], indent=1), report["elapsed"])
+    predicted = [
+        each["message"].split()[1] for each in list_messages(plan, "workload-will-not-return")
+    ]
+    assert sorted(predicted) == ["default/job", "late/db", "late/late"]
+    states = {each["name"]: each["state"] for each in report["unrecovered_workloads"]}
+    assert states.pop("full", "starting") == "starting"
+    assert states == {
+        "late": "not-created",
+        "db": "not-created",
+        "job": "not-created",
+        "pinned": "unschedulable",
+        "secret": "failing",
+        "slow": "starting",
+    }
+
+
+@keeps(worker_removed)
+def test_new_node_is_told_what_keeps_the_pods_of_the_old_one():
+    for name, finalizers in (("held", ["example.com/hold"]), ("guarded", [])):
+        template = workloads.pod_template(name, finalizers=finalizers, nodeName=NODE)
+        pod = api_object("v1", "Pod", name, template["spec"])
+        pod["metadata"]["finalizers"] = finalizers
+        create(pod)
+        running = '--patch={"status":{"phase":"Running"}}'
+        kubectl("patch", "pod", name, "--subresource=status", "--type=merge", running)
+
+    with applied(NO_DELETIONS):
+        until("the webhook", lambda: len(list_old_pods()) == 2, timeout=30)
+        guarded, held = list_old_pods()
+        assert "no-deletions.example.com" in guarded["message"]
+        assert "example.com/hold" in held["message"]
+        follow([*guarded["commands"], *held["commands"]])
+
+    until("the Pods to be deletable", lambda: not list_old_pods(), timeout=30)
+
+
+def list_old_pods():
+    return list_messages(run_successfully("plan", NODE), "old-pods-remain")
+
+
+@changes(worker_removed)
+def test_dns_stays_up_while_the_node_of_both_replicas_is_drained():
+    report = run_successfully("expand", "infra-1")
+    warnings = list_messages(report, "coredns-on-one-node")
+    print(list_dns_nodes(), warnings)
+    assert len(set(list_dns_nodes())) == 2 - len(warnings)
+    follow(command for warning in warnings for command in warning["commands"])
+    until("CoreDNS to spread", lambda: list_dns_nodes() == ["bootstrap", "infra-1"], timeout=60)
+
+    for command in (("expand", "infra-1", "redeploy=True"), ("remove_node", "infra-1")):
+        move_dns_to("infra-1")
+        on(
+            "bootstrap",
+            "systemd-run",
+            "--collect",
+            "--unit=watch-dns",
+            "--setenv=HOME=/root",
+            "sh",
+            "-lc",
+            WATCH_DNS,
+        )
+        report = run_successfully(*command)
+        on("bootstrap", "systemctl", "stop", "watch-dns")
+
+        lines = on("bootstrap", "cat", "/root/dns.log").stdout.splitlines()
+        print(command, report["elapsed"], lines)
+        assert len(lines) > 2
+        assert all("true" in line for line in lines)
+        assert {each["state"] for each in report["unrecovered_workloads"]} <= {"starting"}
+
+
+def move_dns_to(node):
+    kubectl("cordon", "bootstrap")
+    kubectl("delete", "pods", *DNS)
+    until("CoreDNS to move", lambda: list_dns_nodes() == [node, node], timeout=60)
+    kubectl("uncordon", "bootstrap")
