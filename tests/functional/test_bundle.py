@@ -261,6 +261,7 @@ def test_upgrade_replaces_the_library_of_a_running_minion(
     assert "is installed" in host.run(earlier, timeout=900).stdout
     states = call_minion(host, "sys.list_state_functions", "metalk8s_expand*")
     facts = call_minion(host, "metalk8s_expand_host.probe")
+    assert (type(facts["has_scp"]), facts["repositories"]["enabled"]) == (bool, [])
 
     install(host)
 
