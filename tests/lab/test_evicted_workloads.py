@@ -47,6 +47,11 @@ def worker_removed(cluster):
     run_successfully("remove_node", NODE)
 
 
+@snapshot(worker_removed)
+def worker_added_again(cluster):
+    run_successfully("expand", NODE)
+
+
 def start(*objects, namespace="default"):
     """Create workloads, and wait until each has a Pod on the worker. Only new ones may go elsewhere."""
     kubectl("cordon", "bootstrap")
@@ -66,6 +71,12 @@ def start(*objects, namespace="default"):
 def with_container(obj, **settings):
     obj["spec"]["template"]["spec"]["containers"][0].update(settings)
     return obj
+
+
+def start_unit(name, script):
+    """Run a script on the bootstrap node, in the background."""
+    environment = "--setenv=KUBECONFIG=/etc/kubernetes/admin.conf"
+    on("bootstrap", "systemd-run", "--collect", f"--unit={name}", environment, "sh", "-c", script)
 
 
 def follow(commands):
@@ -95,13 +106,12 @@ def test_advice_releases_each_blocked_pod():
     try:
         start(*objects)
         _, plan, _ = runner("remove_node", NODE, "dry_run=True")
-        code, report, process = runner("remove_node", NODE, "drain_timeout_s=12")
-        blocked = {each["pod"].split("/")[1].split("-")[0]: each for each in report["blocked_pods"]}
+        code, report, _ = runner("remove_node", NODE, "drain_timeout_s=12")
+        blocked = {name_workload(each): each for each in report["blocked_pods"]}
         assert code == 7
         assert len(plan["blocked_pods"]) == len(blocked) == 4
         assert "preStop" in blocked["hooked"]["detail"]
         assert "code 1" in blocked["crashing"]["detail"]
-        print(process.stderr, json.dumps(blocked, indent=1))
 
         follow(command for each in blocked.values() for command in each["commands"])
 
@@ -110,6 +120,48 @@ def test_advice_releases_each_blocked_pod():
     finally:
         workloads.delete_all()
         run_successfully("expand", NODE)
+
+
+@keeps(worker_added)
+def test_advice_shows_what_rejects_an_eviction():
+    objects = [
+        *(workload("strict"), budget("strict", "strict", 1)),
+        *(workload("spread"), budget("spread", "spread", 1)),
+        *(workload("down"), workloads.webhook("down", "https://10.200.0.10:1/")),
+    ]
+    shown = {
+        "strict": "strict",
+        "spread": "Unschedulable",
+        "down": "down",
+        "guarded": "no-deletions",
+    }
+    try:
+        start(*objects)
+        kubectl("create", "namespace", "ending")
+        start(workload("guarded"), namespace="ending")
+        kubectl("cordon", NODE)
+        kubectl("scale", "deployment/spread", "--replicas=2")
+        with applied(NO_DELETIONS):
+            kubectl("delete", "namespace", "ending", "--wait=false")
+            until(
+                "the namespace's error", lambda: "no-deletions" in json.dumps(get("ns", "ending"))
+            )
+
+            outputs = {
+                name_workload(each): on("bootstrap", "sh", "-c", *each["commands"]).stdout
+                for each in list_blocked_pods()
+            }
+
+        assert outputs.keys() == shown.keys()
+        assert all(shown[name] in output for name, output in outputs.items()), outputs
+    finally:
+        workloads.delete_all()
+        kubectl("delete", "pods", "--all", "--namespace=ending")
+        kubectl("uncordon", NODE)
+
+
+def name_workload(blocked):
+    return blocked["pod"].split("/")[1].split("-")[0]
 
 
 def list_blocked_pods():
@@ -161,7 +213,6 @@ def test_removal_names_the_workloads_that_do_not_come_back():
     plan = run_successfully("remove_node", NODE, "dry_run=True")
     report = run_successfully("remove_node", NODE)
 
-    print(json.dumps(report["unrecovered_workloads"], indent=1), report["elapsed"])
     predicted = [
         each["message"].split()[1] for each in list_messages(plan, "workload-will-not-return")
     ]
@@ -176,9 +227,11 @@ def test_removal_names_the_workloads_that_do_not_come_back():
         "secret": "failing",
         "slow": "starting",
     }
+    kubectl("delete", "namespaces", "late", "full", "--wait=false")
+    workloads.delete_all()
 
 
-@keeps(worker_removed)
+@changes(worker_removed, into=worker_added_again)
 def test_new_node_is_told_what_keeps_the_pods_of_the_old_one():
     for name, finalizers in (("held", ["example.com/hold"]), ("guarded", [])):
         template = workloads.pod_template(name, finalizers=finalizers, nodeName=NODE)
@@ -193,41 +246,40 @@ def test_new_node_is_told_what_keeps_the_pods_of_the_old_one():
         guarded, held = list_old_pods()
         assert "no-deletions.example.com" in guarded["message"]
         assert "example.com/hold" in held["message"]
+        script = f"metalk8s-expand expand {NODE} && echo succeeded; echo ended"
+        start_unit("expand", f"({script}) >/root/expand.log 2>&1")
+        until("the wait's first line", lambda: "register: waiting" in read_progress(), timeout=120)
+        assert "no-deletions.example.com" in read_progress()
         follow([*guarded["commands"], *held["commands"]])
 
-    until("the Pods to be deletable", lambda: not list_old_pods(), timeout=30)
+    until("the node to join", lambda: read_progress().endswith("ended\n"), timeout=600)
+    assert read_progress().endswith("succeeded\nended\n")
+
+
+def read_progress():
+    return on("bootstrap", "cat", "/root/expand.log", check=False).stdout
 
 
 def list_old_pods():
     return list_messages(run_successfully("plan", NODE), "old-pods-remain")
 
 
-@changes(worker_removed)
+@changes(worker_added_again)
 def test_dns_stays_up_while_the_node_of_both_replicas_is_drained():
     report = run_successfully("expand", "infra-1")
     warnings = list_messages(report, "coredns-on-one-node")
-    print(list_dns_nodes(), warnings)
     assert len(set(list_dns_nodes())) == 2 - len(warnings)
     follow(command for warning in warnings for command in warning["commands"])
     until("CoreDNS to spread", lambda: list_dns_nodes() == ["bootstrap", "infra-1"], timeout=60)
 
     for command in (("expand", "infra-1", "redeploy=True"), ("remove_node", "infra-1")):
         move_dns_to("infra-1")
-        on(
-            "bootstrap",
-            "systemd-run",
-            "--collect",
-            "--unit=watch-dns",
-            "--setenv=HOME=/root",
-            "sh",
-            "-lc",
-            WATCH_DNS,
-        )
+        start_unit("watch-dns", WATCH_DNS)
         report = run_successfully(*command)
         on("bootstrap", "systemctl", "stop", "watch-dns")
 
         lines = on("bootstrap", "cat", "/root/dns.log").stdout.splitlines()
-        print(command, report["elapsed"], lines)
+        print(f"{command} took {report['elapsed']} s; the ready endpoints were {lines}")
         assert len(lines) > 2
         assert all("true" in line for line in lines)
         assert {each["state"] for each in report["unrecovered_workloads"]} <= {"starting"}

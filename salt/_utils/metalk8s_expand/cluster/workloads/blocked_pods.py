@@ -203,9 +203,10 @@ def explain_termination(pod: PodObject, grace_left_s: float) -> BlockedPod:
         return _explain_finalizers(pod, metadata["finalizers"])
     node = sanitize((pod.get("spec") or {}).get("nodeName", ""))
     hook = _describe_hook(pod)
-    # The kubelet keeps waiting for a running hook, even if the grace period is shortened.
+    # A shorter grace period does not interrupt the kubelet's wait for a hook or a container.
+    # Without the first command, the Pod would keep running beside its replacement.
     stop = Hint(
-        f"stop its containers on {node}: ",
+        f"to end it now, stop its containers on {node}: ",
         Command(
             f"crictl ps --quiet --label=io.kubernetes.pod.uid={metadata['uid']}"
             " | xargs --no-run-if-empty crictl stop --timeout=1"
@@ -216,20 +217,12 @@ def explain_termination(pod: PodObject, grace_left_s: float) -> BlockedPod:
     if grace_left_s > 0:
         grace_s = metadata.get("deletionGracePeriodSeconds")
         detail = f"it is shutting down, with a grace period of {grace_s} s{hook}"
-        shorten = Hint("on the bootstrap node: ", _build_command("delete", pod, "--grace-period=1"))
-        wait = f"increase drain_timeout_s beyond the {grace_left_s:.0f} s that are left"
-        hint = Hint(f"{wait}; or, to end it now, ", stop if hook else shorten)
+        wait = f"increase drain_timeout_s beyond the {grace_left_s:.0f} s that are left; or, "
+        hint = Hint(wait, stop)
         return BlockedPod(format_pod_name(pod), Cause.GRACE_PERIOD, detail, hint, grace_left_s)
-    investigate = Hint(
-        f"find the cause on {node}: ",
-        Command("journalctl --unit kubelet"),
-        "; to continue without waiting for the Pod, on the bootstrap node: ",
-        _build_command("delete", pod, "--force"),
-    )
     detail = f"its grace period is over, but the kubelet has not terminated it{hook}"
-    return BlockedPod(
-        format_pod_name(pod), Cause.NOT_TERMINATED, detail, stop if hook else investigate
-    )
+    hint = Hint(f"find the cause on {node}: ", Command("journalctl --unit kubelet"), "; or, ", stop)
+    return BlockedPod(format_pod_name(pod), Cause.NOT_TERMINATED, detail, hint)
 
 
 def _describe_hook(pod: PodObject) -> str:
