@@ -31,7 +31,7 @@ def probe(request=None):
         salt 'worker-*' metalk8s_expand_host.probe
     """
     default_request = __utils__["metalk8s_expand_defaults.get"]("facts_request")
-    gather_facts = __utils__["metalk8s_expand_host_facts.gather_facts"]
+    gather_facts = __utils__["metalk8s_expand_host_facts.gather_public_facts"]
     return gather_facts({**default_request, **(request or {})})
 
 

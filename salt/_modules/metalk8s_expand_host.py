@@ -17,14 +17,6 @@ from metalk8s_expand.platform.remote.nginx_proxy import inspect_proxy, reload_pr
 
 __virtualname__ = "metalk8s_expand_host"
 
-UNTESTED_REPOSITORIES = {
-    "has_dnf": False,
-    "enabled": [],
-    "plugins": [],
-    "is_prepared": False,
-    "requires_signed_index": False,
-}
-
 
 def __virtual__():
     reason = detect_mixed_installation(__file__)
@@ -50,11 +42,7 @@ def probe(request=None):
 
         salt 'worker-*' metalk8s_expand_host.probe
     """
-    facts = host_facts.gather_facts({**DEFAULT_REQUEST, **(request or {})})
-    # No check reads these two, but earlier releases returned them.
-    facts["has_scp"] = bool(host_facts.find_program("scp"))
-    facts["repositories"] = None if (request or {}).get("repositories") else UNTESTED_REPOSITORIES
-    return facts
+    return host_facts.gather_public_facts({**DEFAULT_REQUEST, **(request or {})})
 
 
 def connect(targets, window=10):

@@ -38,6 +38,8 @@ def test_probe_without_request_returns_facts_of_every_host(
         *host_facts.QUICK_FACTS,
         *host_facts.SLOW_FACTS,
         *before_listening,
+        "has_scp",
+        "repositories",
         "elapsed",
         "time",
     }
