@@ -14,7 +14,7 @@ from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.operations.preflight.checks.context import CheckContext
 from metalk8s_expand.operations.preflight.checks.facts import DNF_SCHEMA, CopyResult, DnfResult
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.parsing.addresses import join_host_port
+from metalk8s_expand.platform.parsing.addresses import format_url, join_host_port
 from metalk8s_expand.platform.remote import resolve_packages
 from metalk8s_expand.platform.ssh.target import Target
 
@@ -49,14 +49,16 @@ def try_dnf(
         return {"outcome": "unknown", "output": "the saltenv lists no packages for this system"}
     if host.facts.get("uid") != 0:
         return {"outcome": "unknown", "output": "dnf needs root privileges"}
-    endpoints = host.cluster.select_endpoints(CheckName.ARTIFACTS)
-    servers = [join_host_port(endpoint.host, endpoint.port) for endpoint in endpoints]
     connections = host.facts.get("connections") or {}
-    server = next((server for server in servers if connections.get(server) == ""), None)
-    if server is None:
+    reached_urls = [
+        format_url("http", endpoint.host, endpoint.port)
+        for endpoint in host.cluster.select_endpoints(CheckName.ARTIFACTS)
+        if connections.get(join_host_port(endpoint.host, endpoint.port)) == ""
+    ]
+    if not reached_urls:
         return {"outcome": "unknown", "output": "the host reaches no repository of the cluster"}
     request = {
-        "url": f"http://{server}/{package_set.path}",
+        "url": f"{reached_urls[0]}/{package_set.path}",
         "packages": {**dict.fromkeys(_list_pre_flight_packages(host), ""), **package_set.versions},
         # Like the deployment, keep dnf from choosing a conflicting package as a dependency.
         "excluded": [

@@ -5,12 +5,18 @@ a temporary directory. The script runs on Python 3.6 with only the standard libr
 built in ``preflight/trials.py``, and ``DnfResult`` in ``preflight/checks/facts.py`` is its output.
 """
 
+import sys
+
+# As root, Python would write bytecode into a host's installation that has none. Salt's processes
+# import this file too, and they must keep caching their bytecode.
+if __name__ == "__main__":
+    sys.dont_write_bytecode = True
+
 import json
 import os
 import re
 import signal
 import subprocess
-import sys
 import tempfile
 import time
 import urllib.request

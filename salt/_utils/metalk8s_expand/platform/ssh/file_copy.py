@@ -9,6 +9,7 @@ from __future__ import annotations
 import secrets
 from dataclasses import replace
 
+from metalk8s_expand.platform.parsing.addresses import join_host_port
 from metalk8s_expand.platform.ssh import command, process
 from metalk8s_expand.platform.ssh.diagnosis import build_error
 from metalk8s_expand.platform.ssh.failures import SSHFailure
@@ -42,12 +43,11 @@ def try_copy(target: Target, timeout: float) -> str:
 
 
 def _copy(target: Target, path: str, timeout: float) -> ProcessResult:
-    host = f"[{target.host}]" if ":" in target.host else target.host
+    # scp separates a path from its host as a URL separates a port.
+    destination = join_host_port(target.host, path)
     options = target.build_options(connect_timeout=timeout)
     try:
-        return process.run(
-            ["scp", *options, "--", SAMPLE_FILE, f"{host}:{path}"], TimeBudget(timeout)
-        )
+        return process.run(["scp", *options, "--", SAMPLE_FILE, destination], TimeBudget(timeout))
     except FileNotFoundError as error:
         failure = SSHFailure("openssh-missing", "scp does not exist on the master")
         raise build_error(target, failure) from error
