@@ -40,6 +40,7 @@ def patch_host_facts(patches: ExitStack, facts: dict[str, dict[str, Any]]) -> No
         return build_script_result(target.name, host_facts, facts[target.name])
 
     patches.enter_context(mock.patch.object(SshClient, "run_script", staticmethod(run_script)))
+    patches.enter_context(mock.patch.object(SshClient, "try_copy", return_value=""))
 
 
 class FakeSite:

@@ -5,7 +5,6 @@ import json
 import mock
 import pytest
 
-from metalk8s_expand.operations.expansion.deferred.rejected_pods import EVENTS_PATH
 from metalk8s_expand.operations.pod_test.routes import READ_FUNCTION
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
@@ -17,6 +16,7 @@ from tests.simulation.controllers import DAEMON_SETS, SYSTEM_PODS
 from tests.simulation.machines import MINION
 from tests.simulation.routing import CALICO_ADDRESS, STARTUP_WAIT_S, TUNNEL_ADDRESS
 
+EVENTS_PATH = "/api/v1/namespaces/kube-system/events"
 pytestmark = pytest.mark.heavy
 
 REASON = "BIRD is not ready: BGP not established"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from metalk8s_expand.cluster.nodes import cordon
-from metalk8s_expand.operations.expansion.deferred.rejected_pods import EVENTS_PATH
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
 from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
@@ -13,6 +12,7 @@ from tests.results import read_deployment
 from tests.simulation.cluster import LONG_PAUSE_S, METALK8S, STANDALONE, Cluster
 from tests.simulation.machines import KUBELET
 
+EVENTS_PATH = "/api/v1/namespaces/kube-system/events"
 pytestmark = pytest.mark.heavy
 
 only_metalk8s = pytest.mark.parametrize("cluster", [METALK8S], indirect=True)
