@@ -181,7 +181,7 @@ def _scan_host(
     ctx: CommandContext, node: NodeSpec, pillar_entry: Mapping[str, Any], timeout: float
 ) -> ScannedHostData:
     """Fetch the SSH host keys of one node's host. Raise UnreachableError if it presents none."""
-    target = vouched_keys.build_scan_target(node)
+    target = vouched_keys.build_scan_target(node, roster.read_ssh_options(ctx.opts))
     scan = ctx.cluster.ssh().scan_keys(target, timeout)
     keys = scan.keys
     if not keys:

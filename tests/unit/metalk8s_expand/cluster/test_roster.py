@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -221,3 +222,32 @@ def test_options_of_the_master(kube: FakeKube, caplog: pytest.LogCaptureFixture)
     )
     assert resolved["w-2"]["ssh_options"][1] == "UserKnownHostsFile=/kh"
     assert "no_host_keys" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "configured",
+    [
+        ['ProxyCommand="ssh -W %h:%p jump"'],
+        ["'ProxyCommand=ssh -W %h:%p jump'"],
+        ["ProxyCommand=ssh -W %h:%p jump"],
+        'ProxyCommand="ssh -W %h:%p jump"',
+    ],
+)
+def test_ssh_options_of_the_master_follow_ours(configured):
+    shared = roster.build_settings({**OPTS, "ssh_options": configured}, DECLARED)
+    entry = roster.build_entry("n", SshSpec("h"), shared)
+
+    given_to_ssh = Target.from_roster("n", entry).options
+    given_by_salt_ssh = tuple(shlex.split(" ".join(entry["ssh_options"])))
+
+    assert given_to_ssh == given_by_salt_ssh
+    assert given_to_ssh[0] == "StrictHostKeyChecking=yes"
+    assert given_to_ssh[-1] == "ProxyCommand=ssh -W %h:%p jump"
+
+
+@pytest.mark.parametrize("configured", [['ProxyCommand="ssh'], [{"ProxyJump": "jump"}], 22])
+def test_malformed_ssh_options_are_rejected(configured):
+    with pytest.raises(SettingsError) as raised:
+        roster.build_settings({**OPTS, "ssh_options": configured}, DECLARED)
+
+    assert raised.value.code == "invalid-master-config"

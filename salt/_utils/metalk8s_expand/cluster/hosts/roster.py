@@ -11,6 +11,7 @@ import hashlib
 import json
 import logging
 import os
+import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -23,7 +24,7 @@ from metalk8s_expand.cluster.hosts import salt_targets
 from metalk8s_expand.cluster.nodes import roles, ssh_annotations
 from metalk8s_expand.cluster.nodes.spec import DEFAULT_KEY_DIRECTORY, NodeSpec, SshSpec
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.hints import Hint, build_command
+from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.kubeconfig import find_kubeconfig
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
@@ -38,7 +39,7 @@ from metalk8s_expand.platform.ssh.known_hosts import (
     KnownHosts,
     read_known_hosts,
 )
-from metalk8s_expand.platform.ssh.target import Target
+from metalk8s_expand.platform.ssh.target import Target, unquote_option
 
 log = logging.getLogger(__name__)
 
@@ -89,6 +90,8 @@ class RosterSettings:
     minion_options: Mapping[str, Any] = field(default_factory=dict)
     # The nodegroups in the master's configuration.
     nodegroups: Mapping[str, Any] = field(default_factory=dict)
+    # The master's ``ssh_options``. Salt only uses them for an entry that has none of its own.
+    ssh_options: tuple[str, ...] = ()
 
     @cached_property
     def known_keys(self) -> KnownHosts:
@@ -214,7 +217,22 @@ def build_settings(opts: Mapping[str, Any], declared: Settings) -> RosterSetting
         pre_flight=locate_pre_flight_script(opts),
         minion_options=(opts.get("roster_defaults") or {}).get("minion_opts") or {},
         nodegroups=nodegroups,
+        ssh_options=read_ssh_options(opts),
     )
+
+
+def read_ssh_options(opts: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the master's ``ssh_options``, without the quotes that salt-ssh would remove."""
+    options = opts.get("ssh_options") or []
+    try:
+        return tuple(map(unquote_option, options if isinstance(options, list) else [options]))
+    except (TypeError, ValueError) as error:
+        raise SettingsError(
+            "ssh_options in the master's configuration is not a list of OpenSSH options with"
+            " matching quotes, so nothing was changed",
+            code="invalid-master-config",
+            hint=Hint("find the file: ", Command("grep -r ^ssh_options /etc/salt/master*")),
+        ) from error
 
 
 def locate_pre_flight_script(opts: Mapping[str, Any]) -> str:
@@ -246,8 +264,10 @@ def build_entry(name: str, ssh: SshSpec, shared: RosterSettings) -> RosterEntry:
         "user": ssh.user,
         "priv": ssh.key_path,
         "sudo": ssh.sudo,
+        # OpenSSH uses the first value of an option, so the master's cannot weaken these.
         "ssh_options": _build_host_key_options(name, ssh, shared),
     }
+    entry["ssh_options"] += map(shlex.quote, shared.ssh_options)
     if shared.minion_options:
         entry["minion_opts"] = dict(shared.minion_options)
     if shared.pre_flight:

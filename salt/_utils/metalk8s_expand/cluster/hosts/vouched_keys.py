@@ -25,10 +25,12 @@ log = logging.getLogger(__name__)
 MINION_TIMEOUT_S = 15.0
 
 
-def build_scan_target(node: NodeSpec) -> Target:
+def build_scan_target(node: NodeSpec, options: tuple[str, ...]) -> Target:
     # The user is needed because ssh_config may choose a proxy or jump host based on the user.
     ssh = node.ssh
-    return Target(node.name, ssh.host.strip("[]"), ssh.port, ssh.user, ssh.key_path)
+    return Target(
+        node.name, ssh.host.strip("[]"), ssh.port, ssh.user, ssh.key_path, options=options
+    )
 
 
 def confirm(cluster: ClusterContext, presented: Mapping[str, HostKey]) -> set[str]:
@@ -66,7 +68,7 @@ def learn(
     def scan(target: Target) -> Sequence[HostKey]:
         return cluster.ssh().scan_keys(target, settings.ssh_timeout).keys
 
-    targets = [build_scan_target(hosts[minion]) for minion in sorted(minions)]
+    targets = [build_scan_target(hosts[minion], shared.ssh_options) for minion in sorted(minions)]
     scans = run_on_all(targets, scan, settings.ssh_parallel)
     presented = {}
     for minion in sorted(minions):

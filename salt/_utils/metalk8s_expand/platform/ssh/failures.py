@@ -45,7 +45,7 @@ HINTS: Mapping[str, Text] = {
         "install the OpenSSH client on the Salt master (package openssh-clients or openssh-client)"
     ),
     "options-refused": (
-        "correct the option that OpenSSH names, in the master's ~/.ssh/config or"
+        "correct the option that OpenSSH names, in the master's ssh_options, ~/.ssh/config or"
         " /etc/ssh/ssh_config"
     ),
     "name-does-not-resolve": Hint(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -17,6 +18,13 @@ SALT_SSH_OPTIONS = (
     "ServerAliveInterval=60",
     "ServerAliveCountMax=3",
 )
+
+
+def unquote_option(option: object) -> str:
+    """Return an OpenSSH option of Salt's, which salt-ssh parses like the words of a shell."""
+    if not isinstance(option, str):
+        raise TypeError("an OpenSSH option is not a string")
+    return " ".join(shlex.split(option))
 
 
 @dataclass(frozen=True)
@@ -44,7 +52,7 @@ class Target:
             str(entry.get("user") or "root"),
             str(entry.get("priv") or ""),
             entry.get("sudo") is True,
-            tuple(entry.get("ssh_options") or ()),
+            tuple(map(unquote_option, entry.get("ssh_options") or ())),
             str(entry.get("ssh_pre_flight") or ""),
         )
 
