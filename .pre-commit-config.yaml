@@ -1,5 +1,5 @@
 # Local hooks only: they run the tools of the environment that `make lint` creates, and download nothing.
-# Put its bin directory on PATH first; docs/develop.md says where it is.
+# Put its bin directory on PATH first; docs/dev/develop.md says where it is.
 default_stages: [pre-commit]
 repos:
   - repo: local

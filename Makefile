@@ -69,7 +69,7 @@ help:
 	@echo
 	@sed -n 's/^\([a-z0-9-]*\):.* ## /\1|/p' Makefile | awk -F '|' '{ printf "  %-13s%s\n", $$1, $$2 }'
 	@echo
-	@echo 'Targets marked (root) install Debian packages and start containers. See docs/develop.md for options.'
+	@echo 'Targets marked (root) install Debian packages and start containers. See docs/dev/develop.md for options.'
 
 demo: ## Start a one-node cluster on this machine and expand it to five nodes (root)
 	$(INSTALL_PYTHON)

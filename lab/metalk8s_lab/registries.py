@@ -25,7 +25,7 @@ GO_PROXY = Registry("the Go module proxy", "restore the connection, or set GOPRO
 CONDA_FORGE = Registry(
     "conda-forge",
     "restore the connection, set CONDA_FORGE_MIRROR to a mirror, or provide the programs in"
-    " KUBERNETES_BINARIES (see docs/lab.md)",
+    " KUBERNETES_BINARIES (see docs/dev/lab.md)",
 )
 
 

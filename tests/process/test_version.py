@@ -38,7 +38,7 @@ def test_docs_show_archive_of_this_version() -> None:
         for version in SHOWN.findall(text)
         if version != VERSION
     }
-    assert outdated == set(), "docs/release.md has the command that changes them"
+    assert outdated == set(), "docs/dev/release.md has the command that changes them"
 
 
 def test_changelog_starts_with_this_version_or_unreleased() -> None:

@@ -123,7 +123,7 @@ def test_metadata_lists_the_documented_python_versions(fields: Message) -> None:
         for classifier in fields.get_all("Classifier", [])
         if classifier.startswith(prefix)
     }
-    page = (ROOT / "docs/develop.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/dev/develop.md").read_text(encoding="utf-8")
     [tested] = re.findall(r"Python (.*) are tested", page)
     assert claimed == set(re.findall(r"\b3\.(\d+)", tested))
 

@@ -1,1 +1,1 @@
-"""A cluster in memory on which the real runner functions run. docs/develop.md explains it."""
+"""A cluster in memory on which the real runner functions run. See docs/dev/develop.md."""

@@ -1,4 +1,4 @@
-"""The library behind the metalk8s_expand Salt plugins. docs/design.md describes its layers.
+"""The library behind the metalk8s_expand Salt plugins. docs/dev/design.md describes its layers.
 
 Keep this file free of state: Salt can load it twice when the library is synced.
 """

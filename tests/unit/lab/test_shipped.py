@@ -118,6 +118,6 @@ def test_manual_lists_the_releases_of_the_table():
 
 
 def test_manual_lists_the_tested_versions_of_salt():
-    documented = [row[0] for row in read_table("develop.md", "Salt")]
+    documented = [row[0] for row in read_table("dev/develop.md", "Salt")]
 
     assert documented == [settings.OLD_SALT_VERSION, *read_tested_versions()]
