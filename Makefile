@@ -69,7 +69,7 @@ help:
 	@echo
 	@sed -n 's/^\([a-z0-9-]*\):.* ## /\1|/p' Makefile | awk -F '|' '{ printf "  %-13s%s\n", $$1, $$2 }'
 	@echo
-	@echo 'Targets marked (root) install Debian packages and start containers. See docs/dev/develop.md for options.'
+	@echo 'Targets marked (root) install Debian packages and start containers. See docs/dev/develop.md.'
 
 demo: ## Start a one-node cluster on this machine and expand it to five nodes (root)
 	$(INSTALL_PYTHON)
@@ -135,6 +135,7 @@ unit: $(VENV)/.done
 	$(RUN_BY_TEST) -m "$(IN_TEST)" $(QUICK) $(UNIT_TESTS)
 
 # This also runs the slow unit tests, and all examples of the property tests.
+# Property tests and those marked no_cover do not count towards the coverage.
 coverage: $(VENV)/.done
 	$(RUN_BY_TEST) -m "not full" --ignore=$(SEARCHES) $(COVERAGE) $(UNIT_TESTS)
 	$(BIN)/coverage report --format=total --fail-under=90 --include='salt/*'
@@ -153,7 +154,7 @@ release-tests: $(VENV)/.done $(VENV_RELEASE)/.done runtime
 
 # Each test runs until it finds a counterexample, so exit code 124 (timeout) means that it passed.
 properties: TEST_S := 0
-properties: $(VENV)/.done ## Run each property test with new examples for 30 minutes, or MINUTES=N
+properties: $(VENV)/.done ## Run each property test with new examples for 30 minutes, or MINUTES=N; select some with ONLY=queue
 	@for test in $$($(PYTEST) -m hypothesis -k "$(ONLY)" --collect-only -q $(UNIT_TESTS) | grep ::); do \
 		echo "$$test"; code=0; \
 		said=$$(timeout --signal=INT $(or $(MINUTES),30)m $(PYTEST) -q --hypothesis-profile=endless "$$test" 2>&1) || code=$$?; \
@@ -192,13 +193,14 @@ nodes: $(VENV)/.done lab-build
 old-imitation: $(VENV)/.done lab-build runtime
 	$(PYTEST) --verbose --durations=10 -m "$(IN_TEST_SLOW)" $(OLD_IMITATION)
 
-browser: $(VENV)/.done chromium ## Test the HTML report in Chromium
+browser: $(VENV)/.done chromium ## Test the HTML report in Chromium; PICTURES=DIRECTORY saves screenshots
 	$(PYTEST) tests/browser
 
 chromium:
 	@command -v chromium >/dev/null || { apt-get update -qq && apt-get install -y -qq chromium; }
 	@command -v npm >/dev/null || { apt-get update -qq && apt-get install -y -qq npm; }
 
+# For one release: make salt-installed SALT=3007.17.
 versions: ## Run the unit, process and functional tests on the oldest and newest Salt, and on MetalK8s's
 	for salt in $(SALT_VERSIONS); do \
 		$(MAKE) --no-print-directory salt-synced salt-installed SALT=$$salt || exit; \

@@ -25,12 +25,33 @@ _HOST_COMMANDS = {
     "kill": "simulate a crash of a host",
     "reset": "erase a host's disk and start it again with the same name, address and keys",
 }
+_ENVIRONMENT_HELP = f"""\
+environment variables:
+  LAB_TREE             the states that deploy a node: own (default) for the standalone
+                       deployment, or 134 or 133 for an imitation of that MetalK8s
+  SALT_VERSION         a release of Salt 3006 or 3008 (default: {settings.SALT_VERSION});
+                       LAB_TREE=133 needs {settings.OLD_SALT_VERSION}
+  LAB_INSTALL          how the master gets the extension: synced (default) or wheel
+  LAB_PLANES           2 (default) or 1: whether a new lab of an imitation has a
+                       separate workload plane
+  LAB_FAMILY           ipv4 (default), ipv6, or dual for IPv6 on dual-stack hosts
+  METALK8S_LAB_NAME    labs with different names can run at the same time
+  METALK8S_LAB_CACHE   the directory for downloads and builds
+  METALK8S_LAB_STATE   the directory for the hosts' disks
+  KUBERNETES_BINARIES  a directory of programs to use instead of the downloaded or
+                       compiled ones
+  CONDA_FORGE_MIRROR, GOPROXY, PIP_INDEX_URL
+                       mirrors to download from
+"""
 
 
 def build_parser() -> argparse.ArgumentParser:
     """Return the argument parser for all commands."""
     parser = argparse.ArgumentParser(
-        prog="lab", description="Run real hosts on this machine, in an isolated network."
+        prog="lab",
+        description="Run real hosts on this machine, in an isolated network.",
+        epilog=_ENVIRONMENT_HELP,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
 
