@@ -8,6 +8,7 @@ kubectl, Ansible or kubeadm. They fail if the ratio between the two exceeds a li
 * ``fleet``: the cost of commands on 5,000 simulated nodes, with a real API server;
 * ``expansion``: complete expansions on lab hosts, which run real Salt and Kubernetes;
 * ``dead_host``: runs on lab hosts that crash or reboot;
+* ``sync``: what the archive adds to the sync of a minion;
 * ``old_salt``: commands on Salt 3002 and Salt 3006, in two labs.
 
 The other modules support these. docs/measurements.md has the results.

@@ -1,5 +1,9 @@
 """Define the chaos cases: each fault at each step boundary, and random cases from a seed.
 
+The cases named ``prepare.*`` hit ``prepare``. Once it has succeeded, the cluster must be unchanged,
+and ``expand`` must add the host. Those named after one of ``REPLACEMENTS`` hit ``replace_node``, at
+boundaries of both the removal and the deployment.
+
 All functions are pure.
 """
 
@@ -332,7 +336,8 @@ def list_write_cases(tree: str) -> list[Case]:
     """Return the cases that kill a reload while it writes the configuration of nginx in place.
 
     The target is the bootstrap node, whose proxy the next run needs. The standalone deployment
-    replaces its file atomically.
+    replaces its file atomically. nginx must accept the file that is left. This fault needs a kernel
+    with fanotify.
     """
     if tree == "own":
         return []

@@ -1,5 +1,14 @@
 """Check the cluster's invariants after a run, and return a message for each violation.
 
+* No acknowledged write is lost, and no read returns data older than a write that was acknowledged
+  before it.
+* All etcd members are voters, with the same history and cluster ID.
+* All declared Nodes are Ready and schedulable. No minion key is pending, no job is running, and the
+  lock is free.
+* The running API proxy of every existing node connects to all API servers.
+* A replacement keeps its first Node and minion key through every attempt, including one more after
+  it has succeeded. The old host is wiped.
+
 The ``…_problems`` functions are pure.
 """
 

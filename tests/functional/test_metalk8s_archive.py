@@ -6,7 +6,7 @@ of its ``salt`` and ``pillar``.
 
 The Salt master is real and uses MetalK8s's own configuration. The API is a fake with a bootstrap
 node and a new node. For an archive before 134, the master is Salt 3002.9, and it serves the
-extension from our archive for that Salt.
+extension from our archive for that Salt. Run ``make runtime old-salt`` first in that case.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Run each lab test on its cluster and from its snapshot. docs/dev/lab.md explains the marks."""
+"""Run each lab test on its cluster and from its snapshot. snapshots.py explains the marks."""
 
 from __future__ import annotations
 

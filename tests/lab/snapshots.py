@@ -2,7 +2,10 @@
 
 A *snapshot* is a named state of a lab, with a function that builds it from its parent. A test names
 its snapshot with ``keeps`` or ``changes``. Saving and restoring disks reboots every host, so a test
-continues on the running lab if the previous one has passed and left the right state.
+continues on the running lab if the previous one has passed and left the right state. If a snapshot
+cannot be built, only the tests that need it fail.
+
+A fixture that uses the lab must have function scope, because a restore would undo its work.
 """
 
 from __future__ import annotations

@@ -1,4 +1,13 @@
-"""How an operator reads suggested commands, and what those may and may not do."""
+"""How an operator reads suggested commands, and what those may and may not do.
+
+After a failure, the operator runs the first suggested command, or else the same one again. Within
+three commands, the request must be fulfilled, or an error must have one of the codes in
+``OUTSIDE_CAUSES``. A suggestion must keep the request's nodes and options, and may change another
+node only if it names that node and the node is broken.
+
+The advice in notes and in ``health`` is tried on a copy of the cluster, and must not go against
+what the operator has asked for: see ``intentions.py``.
+"""
 
 from __future__ import annotations
 

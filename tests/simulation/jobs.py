@@ -1,5 +1,8 @@
 """What the orchestrations of both deployments do to a machine and to the cluster.
 
+MetalK8s's ``deploy_node`` is rendered, but its effects are modeled here, without its drain, its
+restart of etcd, or the add-ons' lists of nodes.
+
 A job is a list of stages and not a generator, because generators cannot be copied.
 """
 

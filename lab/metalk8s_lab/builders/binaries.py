@@ -2,6 +2,9 @@
 
 A program in the directory that the environment variable ``KUBERNETES_BINARIES`` names takes
 precedence. The others are downloaded from conda-forge or, if it has no suitable version, compiled.
+
+Only x86_64 is tested. On another architecture, that directory must contain all the programs that
+otherwise come from conda-forge.
 """
 
 from __future__ import annotations
