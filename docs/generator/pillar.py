@@ -78,7 +78,7 @@ def render_example() -> str:
 
 def render_keys() -> str:
     rows, found = [], build_schema()
-    for name, part in found["properties"].items():
+    for name, part in found["$defs"]["declaration"]["properties"].items():
         for path, entry, required in _keys((name,), part, found["$defs"], False):
             facts = [_kind(entry), *(["required"] if required else [])]
             if "default" in entry:

@@ -94,7 +94,7 @@ def current(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
         for path in extension.served(tree).rglob("*.sls")
     ]
     interface = json.loads(result.stdout.splitlines()[-1])
-    interface["pillar"] = sorted(set(list_keys(schema, schema["$defs"])))
+    interface["pillar"] = sorted(set(list_keys(schema["$defs"]["declaration"], schema["$defs"])))
     interface["sls"] = sorted(sls)
     interface["values"] = {
         "checks": sorted(CHECK_NAMES),

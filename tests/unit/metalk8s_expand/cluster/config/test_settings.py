@@ -60,6 +60,29 @@ def test_example_matches_architecture_in_metalk8s_docs() -> None:
     SCHEMA.validate(EXAMPLE)
 
 
+def test_schema_accepts_the_example_file_as_it_is() -> None:
+    SCHEMA.validate(yaml.safe_load((ROOT / "pillar/metalk8s_expand.sls").read_text("utf-8")))
+
+
+@pytest.mark.parametrize("declaration", [None, {}, pillar()])
+def test_schema_ignores_other_top_level_keys_of_a_file(declaration: object) -> None:
+    SCHEMA.validate({"metalk8s_expand": declaration, "site": {"rack": 2}, "nodes": 3})
+
+
+@pytest.mark.parametrize(
+    "document",
+    [
+        "text",
+        ["metalk8s_expand"],
+        {"metalk8s-expand": pillar()},
+        {"metalk8s_expand": "text"},
+        {"metalk8s_expand": {"metalk8s_expand": pillar()}},
+    ],
+)
+def test_schema_rejects_a_file_without_a_declaration(document: object) -> None:
+    assert not SCHEMA.is_valid(document)
+
+
 def test_example_contains_default_values() -> None:
     plain = settings.Settings()
     parsed = settings.parse(EXAMPLE)
@@ -80,7 +103,7 @@ def test_example_contains_default_values() -> None:
 
 def test_defaults_of_schema_and_example_are_those_of_the_code() -> None:
     code = settings.parse({"nodes": {}})
-    stated = SCHEMA.schema["properties"]
+    stated = SCHEMA.schema["$defs"]["declaration"]["properties"]
     for key in ("max_parallel", "deploy_timeout", "ssh_timeout", "ssh_parallel", "host_keys"):
         assert stated[key]["default"] == getattr(code, key)
     for key, entry in stated["etcd_snapshot"]["properties"].items():
@@ -257,6 +280,7 @@ def test_mistakes_are_reported_with_their_paths(name: str) -> None:
 @pytest.mark.parametrize("name", sorted(set(MISTAKES) - BEYOND_SCHEMA))
 def test_schema_rejects_same_mistakes(name: str) -> None:
     assert not SCHEMA.is_valid(MISTAKES[name][0])
+    assert not SCHEMA.is_valid({"metalk8s_expand": MISTAKES[name][0]})
 
 
 @pytest.mark.parametrize(
