@@ -123,7 +123,7 @@ def plan(
         Also run the preflight checks on the hosts that would be changed. A failed check is reported
         in ``refusal``.
     max_parallel
-        Maximum number of workers to deploy at a time, from 1 to 100. Overrides the declaration.
+        Maximum number of workers to deploy at a time. See ``expand``.
     redeploy
         Deploy the selected nodes again even if they already match their declaration. Requires
         ``nodes`` or ``profiles``. This also adds newly declared roles to a deployed node.
@@ -368,7 +368,8 @@ def prepare(
     skip_failed
         Skip hosts that are unreachable or do not meet the requirements, and continue with the rest.
     max_parallel
-        Maximum number of hosts to prepare at a time, from 1 to 100, including control-plane hosts.
+        Maximum number of hosts to prepare at a time, including control-plane hosts. The limits of
+        ``expand`` apply.
     dry_run
         Check the hosts and show what would be done, without changing anything, as ``expand`` does.
     confirm
@@ -424,7 +425,8 @@ def expand(
         Seconds to wait if another run holds the lock. With 0, the command exits with 9 at once.
     max_parallel
         Maximum number of workers to deploy at a time, from 1 to 100. Overrides the declaration for
-        this run. Control-plane nodes are always deployed one at a time.
+        this run. It is lowered to what the master can handle, which is at most 11 nodes with
+        MetalK8s's default ``worker_threads``. Control-plane nodes are deployed one at a time.
     dry_run
         Show what would be done, without changing anything or taking the lock. Returns the same as
         ``plan``, with ``preflight`` (the results of the host checks) and ``refusal`` (the error

@@ -71,7 +71,7 @@ def check_network(host: CheckContext) -> CheckFailure | None:
 
 @check(CheckName.PLANES)
 def check_planes(host: CheckContext) -> CheckFailure | None:
-    """Check that the host has an address in both the control plane and the workload plane.
+    """Check that a MetalK8s host has an address in both the control plane and the workload plane.
 
     A deployment with planes uses the host's first address in each, and fails if there is none. It
     must pick the declared address, which is not guaranteed if the host has several.
@@ -191,9 +191,8 @@ def check_route(host: CheckContext) -> CheckFailure | None:
 
 @check(CheckName.SUBNET)
 def check_subnet(host: CheckContext) -> CheckFailure | None:
-    """Check that there is no router between the host and the other nodes.
-
-    This applies only to a Pod network without tunnels, which routes directly to each node.
+    """Check that no router separates the host from the other nodes, in the standalone deployment.
+    MetalK8s allows routers, because its Pod network has tunnels.
     """
     if host.profile.network_plugin.tunnel_header_bytes is not None:
         return None

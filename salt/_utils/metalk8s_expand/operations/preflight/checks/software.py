@@ -307,7 +307,7 @@ def _is_conflicting_service(host: CheckContext, name: str) -> bool:
 
 @check(CheckName.SELINUX)
 def check_selinux(host: CheckContext) -> CheckFailure | None:
-    """Check that SELinux is not enforcing, unless the deployment installs a policy.
+    """Check that SELinux is not enforcing, in the standalone deployment. MetalK8s has a policy.
 
     Without one, SELinux would keep static Pods from reading the files that the deployment writes.
     """

@@ -202,7 +202,7 @@ def _matches(rule: str, program: str) -> bool:
 
 @check(CheckName.SYSTEMD)
 def check_systemd(host: CheckContext) -> CheckFailure | None:
-    """Check that systemd is the host's init system."""
+    """Check that the host's init system is systemd."""
     has_systemd: bool = require_fact(host.facts.get("systemd"), "systemd")
     if has_systemd:
         return None
@@ -256,9 +256,10 @@ def check_clock(host: CheckContext) -> CheckFailure | None:
 
 @check(CheckName.SWAP)
 def check_swap(host: CheckContext) -> CheckFailure | None:
-    """Check that swap is off. The kubelet does not start with swap unless failSwapOn is false.
+    """Check that swap is off. MetalK8s turns it off itself, so there this is only a warning.
 
-    A deployment that turns swap off itself disables only the entries of /etc/fstab.
+    The kubelet does not start with swap unless failSwapOn is false. A deployment that turns swap
+    off itself disables only the entries of /etc/fstab.
     """
     has_swap: bool = require_fact(host.facts.get("swap"), "swap")
     units = host.facts.get("swap_units")

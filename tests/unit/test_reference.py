@@ -1,0 +1,83 @@
+"""The generated pages and the files in ``pillar/`` agree with the code."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+
+import pytest
+
+from docs import generate
+from docs.generator import errors
+from docs.generator.reference import PAGE
+from metalk8s_expand.cluster.config.check_names import CHECK_NAMES
+from metalk8s_expand.platform.salt import capacity
+
+pytestmark = pytest.mark.heavy
+
+
+@pytest.fixture(scope="module")
+def generated() -> dict[Path, str]:
+    return generate.written()
+
+
+@pytest.fixture
+def reference(generated: dict[Path, str]) -> str:
+    return generated[PAGE]
+
+
+def read_section(page: str, title: str) -> str:
+    """Return the text between this heading and the next one of any level."""
+    return re.split(r"\n##+ ", page.split(f"## {title}\n")[1])[0]
+
+
+def read_rows(page: str, title: str) -> dict[str, list[str]]:
+    """Return the cells of the table in a section, by the first cell of their row."""
+    lines = [line for line in read_section(page, title).splitlines() if line.startswith("|")]
+    rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines[2:]]
+    return {name.strip("`"): cells for name, *cells in rows}
+
+
+def test_generated_files_are_up_to_date(generated: dict[Path, str]) -> None:
+    for path, text in generated.items():
+        if os.environ.get("UPDATE_GOLDEN"):
+            path.write_text(text, encoding="utf-8")
+        assert text == path.read_text(encoding="utf-8"), f"{path}: run python docs/generate.py"
+
+
+def test_page_of_errors_has_one_line_for_a_code(generated: dict[Path, str]) -> None:
+    table = read_section(generated[errors.PAGE], "Codes")
+    codes = re.findall(r"^\| `([\w-]+)` \| \S", table, re.MULTILINE)
+
+    assert len(codes) == len(set(codes))
+    assert {"host-down", "host-is-on", "internal-error", "deployment", *CHECK_NAMES} <= set(codes)
+
+
+@pytest.mark.parametrize(
+    ("key", "kind"),
+    [
+        ("nodes", "mapping"),
+        ("preflight:skip", "list"),
+        ("canary", "true or false; default true"),
+        ("defaults:profile", "text"),
+    ],
+)
+def test_reference_gives_the_type_of_a_pillar_key(reference: str, key: str, kind: str) -> None:
+    assert f"| `{key}` | {kind} |" in reference
+
+
+def test_reference_shows_the_example_of_a_state_as_yaml(reference: str) -> None:
+    assert (
+        "```yaml\nAdd worker-1:\n  metalk8s_expand.added:\n    - name: worker-1\n```" in reference
+    )
+    assert "code-block" not in reference
+
+
+def test_max_parallel_gives_the_limits_of_the_master(reference: str) -> None:
+    _, meaning = read_rows(reference, "Pillar")["max_parallel"]
+    memory_mb = capacity.MEMORY_PER_DEPLOYMENT_MB / capacity.DEPLOYMENT_MEMORY_SHARE
+
+    assert f"{capacity._compute_worker_limit(12, 100).maximum} with MetalK8s's default" in meaning
+    assert f"a CPU core for every {capacity.DEPLOYMENTS_PER_CORE} nodes" in meaning
+    assert f"{memory_mb:.0f} MB of memory" in meaning
