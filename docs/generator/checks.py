@@ -1,4 +1,8 @@
-"""Render the preflight checks, with the severities, hints and thresholds in their source."""
+"""Render the preflight checks, with the severities, limits and thresholds in their source.
+
+The first paragraph of a check's docstring says what it requires. A last paragraph that starts with
+"Limits:" is shown too. The paragraphs in between are for readers of the code.
+"""
 
 from __future__ import annotations
 
@@ -6,11 +10,30 @@ import ast
 import re
 from collections.abc import Mapping, Sequence
 
-from docs.generator.markdown import escape_markdown, format_table
+from docs.generator.markdown import format_table
 from docs.generator.source import LIBRARY, parse_file
 from metalk8s_expand.cluster.config.thresholds import DESCRIPTIONS, RANGES, Thresholds
+from metalk8s_expand.deployments.metalk8s import host_profile as metalk8s
+from metalk8s_expand.deployments.standalone import host_profile as standalone
 from metalk8s_expand.operations.preflight import findings
-from metalk8s_expand.platform.hints import Command, Hint, build_command, chain_commands
+from metalk8s_expand.operations.preflight.checks import resources
+
+DUPLICATE_HOSTS = """\
+### Duplicate hosts
+
+The preflight also looks for another machine with the node's minion ID (`duplicate-host`). This
+cannot be skipped, and a run looks again before it registers or deploys the node. It misses:
+
+* A copy that is off, cannot reach the master, or responds more than two seconds after the
+  original. Such a copy has the minion's key, so it can request the node's secrets later.
+* A copy with exactly the same addresses, unless the check `address` finds it.
+* A copy of a host that could not be [prepared](prepare.md). `health` finds it after the deployment.
+
+It also looks for a host that was removed with `force=True` and is running again
+(`removed-host-returned`). Without a running minion, that host is missed whenever the Node shows the
+replacement's address. If release 0.3.0 or earlier removed it, it is found only while its
+replacement's Node shows the old address.
+"""
 
 
 def describe_requirement(name: str) -> str:
@@ -20,7 +43,11 @@ def describe_requirement(name: str) -> str:
 
 
 def render_checks() -> str:
-    functions: dict[str, list[ast.FunctionDef]] = {}
+    return "\n".join([_checks(), _limits(), _thresholds(), _disk_space(), DUPLICATE_HOSTS])
+
+
+def _checks() -> str:
+    rows = []
     for name, check in findings.CHECKS.items():
         path = LIBRARY.parent / f"{check.__module__.replace('.', '/')}.py"
         local = {
@@ -28,37 +55,39 @@ def render_checks() -> str:
             for function in parse_file(path).body
             if isinstance(function, ast.FunctionDef)
         }
-        functions[name] = _called(local[check.__name__], local)
-    rows = []
-    for name, check in findings.CHECKS.items():
+        functions = _called(local[check.__name__], local)
+        code = [item for function in functions for item in ast.walk(function)]
+        read = {item.attr for item in code if isinstance(item, ast.Attribute)}
+        keys = [f"`{key}`" for key in RANGES if key in read or f"`{name}`" in DESCRIPTIONS[key]]
         text = describe_requirement(name)
-        severities, hints = _failures(functions[name], check.__globals__)
-        read = {
-            item.attr
-            for function in functions[name]
-            for item in ast.walk(function)
-            if isinstance(item, ast.Attribute)
-        }
-        limits = [f"`{key}`" for key in RANGES if key in read or f"`{name}`" in DESCRIPTIONS[key]]
-        rows.append(
-            (
-                f"`{name}`",
-                severities,
-                text[:1].upper() + text[1:],
-                "<br>".join(map(escape_markdown, hints)),
-                ", ".join(limits),
-            )
-        )
-    lines = [
-        "## Preflight checks",
-        "",
-        "To skip a check, list its name in `preflight:skip`, either for all nodes or for one.",
-        "In the fixes, a word in capitals stands for a value that the real message contains.",
-        "Some checks have [limits](preflight.md#limits-of-the-checks).",
-        "",
+        rows.append((f"`{name}`", _severities(code), text[:1].upper() + text[1:], ", ".join(keys)))
+    introduction = (
+        "A run checks all hosts before it changes any, and `preflight` runs only these checks. Each"
+        " finding says how to fix it. Only an `error` stops a run; `unknown` means that the check"
+        " could not tell. To skip a check, list its name in `preflight:skip`, either for all nodes"
+        " or for one."
+    )
+    table = format_table(("Check", "Severity", "What it checks", "Thresholds"), rows)
+    return f"## Preflight checks\n\n{introduction}\n\n{table}"
+
+
+def _limits() -> str:
+    rows = [
+        (f"`{name}`", text)
+        for name, check in findings.CHECKS.items()
+        if (text := (check.__doc__ or "").partition("Limits:")[2])
     ]
-    lines.append(format_table(("Check", "Severity", "What it checks", "Fix", "Thresholds"), rows))
-    limited = []
+    introduction = (
+        "On MetalK8s, `packages`, `ports`, `services` and `sysctls` take their lists from the"
+        f" saltenv's `{metalk8s.DEFAULTS_FILE}` and the master's pillar. If a node's own pillar"
+        " overrides a list, skip that check for the node."
+    )
+    table = format_table(("Check", "Limits"), rows)
+    return f"### Limits of the checks\n\n{introduction}\n\n{table}"
+
+
+def _thresholds() -> str:
+    rows = []
     for key, (least, most) in RANGES.items():
         value = getattr(Thresholds(), key)
         shown = (
@@ -66,15 +95,43 @@ def render_checks() -> str:
             if isinstance(value, Mapping)
             else str(value)
         )
-        limited.append((f"`{key}`", shown, f"{least} to {most}", DESCRIPTIONS[key]))
-    lines += [
-        "### Thresholds",
-        "",
-        "Set these under `preflight:thresholds`.",
-        "",
-        format_table(("Threshold", "Default", "Range", "Meaning"), limited),
+        rows.append((f"`{key}`", shown, f"{least} to {most}", DESCRIPTIONS[key]))
+    table = format_table(("Threshold", "Default", "Range", "Meaning"), rows)
+    return f"### Thresholds\n\nSet these under `preflight:thresholds`.\n\n{table}"
+
+
+def _disk_space() -> str:
+    footprints = {
+        "MetalK8s (low estimates)": metalk8s.PROFILE.footprint,
+        "standalone": standalone.PROFILE.footprint,
+    }
+    paths = sorted({path for footprint in footprints.values() for path in footprint})
+    software = [
+        (name, *(str(footprint[path].megabytes) if path in footprint else "" for path in paths))
+        for name, footprint in footprints.items()
     ]
-    return "\n".join(lines)
+    defaults = resources.DEFAULT_EVICTION_HARD
+    eviction = [
+        (f"`{path}`", defaults[f"{name}.available"], defaults[f"{name}.inodesFree"])
+        for path, name in resources.KUBELET_FILESYSTEMS.items()
+    ]
+    data = ", ".join(f"`{path}`" for path in resources.DATA_DIRECTORIES)
+    return f"""\
+### Disk space
+
+`disk_mb` and `disk_inodes` apply to the file systems of {data}.
+Other file systems need the space below, in MB, for the software. The amounts add up for directories
+on the same file system.
+
+{format_table(("Deployment", *(f"`{path}`" for path in paths)), software)}
+`disk` also requires the kubelet's eviction thresholds, plus the amounts above on a new host. Images
+are not counted, so leave a margin.
+
+{format_table(("File system of", "Free space", "Free inodes"), eviction)}
+These are the kubelet's defaults. The check follows `evictionHard` and `evictionSoft` if the pillar
+sets them: in `kubelet:config` of the master's pillar on MetalK8s, or in `metalk8s:cluster:kubelet`
+for the standalone deployment.
+"""
 
 
 def _called(start: ast.FunctionDef, local: Mapping[str, ast.FunctionDef]) -> list[ast.FunctionDef]:
@@ -88,73 +145,14 @@ def _called(start: ast.FunctionDef, local: Mapping[str, ast.FunctionDef]) -> lis
     return reached
 
 
-def _failures(
-    functions: Sequence[ast.FunctionDef], constants: Mapping[str, object]
-) -> tuple[str, list[str]]:
-    """Return with which severities a check can fail, and its hints."""
-    severities: set[str] = set()
-    hints: dict[str, None] = {}
-    for function in functions:
-        assigned = {
-            target.id: item.value
-            for item in ast.walk(function)
-            if isinstance(item, ast.Assign)
-            for target in item.targets
-            # A hint that extends itself does so only in special cases.
-            if isinstance(target, ast.Name) and f"Hint({target.id}," not in ast.unparse(item.value)
-        }
-        commands = {
-            name: text
-            for name, value in assigned.items()
-            if isinstance(value, ast.Call) and (text := _text(value, constants))
-        }
-        for item in ast.walk(function):
-            if not isinstance(item, ast.Call) or ast.unparse(item.func) != "CheckFailure":
-                continue
-            given = dict(zip(("found", "wanted", "hint", "severity"), item.args, strict=False))
-            given.update({keyword.arg: keyword.value for keyword in item.keywords if keyword.arg})
-            severity = ast.unparse(given["severity"]) if "severity" in given else "ERROR"
-            severities.update(re.findall(r"ERROR|WARNING", severity) or ("ERROR", "WARNING"))
-            hint = given["hint"]
-            if isinstance(hint, ast.Name):
-                hint = assigned.get(hint.id, hint)
-            text = _text(hint, {**constants, **commands})
-            if text:
-                hints[text] = None
-    return " or ".join(name.lower() for name in ("ERROR", "WARNING") if name in severities), list(
-        hints
-    )
-
-
-def _text(value: ast.expr, constants: Mapping[str, object]) -> str:
-    """Return the text of a string, hint or command. Variables are shown in capitals."""
-    if isinstance(value, ast.Constant):
-        return str(value.value)
-    if isinstance(value, ast.JoinedStr):
-        return "".join(_text(part, constants) for part in value.values)
-    if isinstance(value, ast.FormattedValue):
-        return _format_variable(value.value, constants)
-    if isinstance(value, ast.Call):
-        return _format_call(value, constants)
-    return ""
-
-
-def _format_call(call: ast.Call, constants: Mapping[str, object]) -> str:
-    parts = [_text(part, constants) or _format_variable(part, constants) for part in call.args]
-    match ast.unparse(call.func):
-        case "Hint" | "Command":
-            return "".join(parts)
-        case "chain_commands":
-            return chain_commands(*map(Command, parts)).text
-        case "build_command":
-            options = [f"{item.arg}={ast.unparse(item.value)}" for item in call.keywords]
-            return build_command(*parts, *options).text
-    return ""
-
-
-def _format_variable(value: ast.expr, constants: Mapping[str, object]) -> str:
-    expression = ast.unparse(value)
-    if isinstance(constant := constants.get(expression), (str, Command, Hint)):
-        return str(constant)
-    names = re.findall(r"[a-z_]{2,}", expression)
-    return names[-1].upper() if names else "VALUE"
+def _severities(code: Sequence[ast.AST]) -> str:
+    """Return with which severities a check can fail."""
+    found: set[str] = set()
+    for item in code:
+        if not isinstance(item, ast.Call) or ast.unparse(item.func) != "CheckFailure":
+            continue
+        given = dict(zip(("found", "wanted", "hint", "severity"), item.args, strict=False))
+        given.update({keyword.arg: keyword.value for keyword in item.keywords if keyword.arg})
+        severity = ast.unparse(given["severity"]) if "severity" in given else "ERROR"
+        found.update(re.findall(r"ERROR|WARNING", severity) or ("ERROR", "WARNING"))
+    return " or ".join(name.lower() for name in ("ERROR", "WARNING") if name in found)

@@ -129,7 +129,10 @@ MEANINGS = {
     "dns-server-unreachable": "One or more of the host's name servers do not respond.",
     "dns-unresolved": "The host cannot resolve names that it needs.",
     "drain-timeout": "Pods were still on the node after `drain_timeout_s`.",
-    "duplicate-host": "Another machine uses the node's name. It is usually a clone or an old host.",
+    "duplicate-host": (
+        "Another machine uses the node's name. It is usually a clone or an old host. The preflight"
+        " fails, and so does `health` if the node is Ready."
+    ),
     "earlier-job-running": (
         "A Salt job of an interrupted run is still running, or did not stop when it was killed."
     ),
@@ -316,7 +319,10 @@ MEANINGS = {
     "minion-install-failed": (
         "The standalone deployment could not install or start the host's minion."
     ),
-    "minion-key-denied": "An unknown machine has presented another minion key for the node's name.",
+    "minion-key-denied": (
+        "An unknown machine has presented another minion key for the node's name. This is only a"
+        " warning, because anyone can do that."
+    ),
     "minion-key-mismatch": (
         "The master has another minion key for the node than the host shows over SSH."
     ),
@@ -541,9 +547,14 @@ MEANINGS = {
         "The run cancels the node's unfinished removal or replacement, and keeps it in the cluster."
     ),
     "removal-unfinished": "A removal or replacement of the node was started and has not finished.",
-    "removed-host-returned": "A host that was removed with `force=True` is running again.",
+    "removed-host-returned": (
+        "A host that was removed with `force=True` is running again. `health` fails. `expand`"
+        " refuses its name, unless that is free and still declared at the host's address, in which"
+        " case the host joins again."
+    ),
     "removed-host-seen": (
-        "A host that was removed with `force=True` has contacted the Salt master since."
+        "A host that was removed with `force=True` has contacted the Salt master since, but its"
+        " address is silent or belongs to another node. The warning ends when its key is deleted."
     ),
     "renderer-unavailable": "Salt's state renderer could not be started on the master.",
     "replacement-not-ready": "The new node is not in service, so the replacement has stopped.",

@@ -17,8 +17,3 @@ def format_table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
         )
         lines.append("| " + " | ".join(cells) + " |")
     return "\n".join([*lines, ""])
-
-
-def escape_markdown(text: str) -> str:
-    """Escape the characters of a shell command that Markdown would interpret."""
-    return re.sub(r"[\\\[\]*<]", r"\\\g<0>", text)

@@ -12,6 +12,7 @@ from docs import generate
 from docs.generator import errors
 from docs.generator.reference import PAGE
 from metalk8s_expand.cluster.config.check_names import CHECK_NAMES
+from metalk8s_expand.operations.preflight.trials import DNF_TIMEOUT_S
 from metalk8s_expand.platform.salt import capacity
 
 pytestmark = pytest.mark.heavy
@@ -81,3 +82,19 @@ def test_max_parallel_gives_the_limits_of_the_master(reference: str) -> None:
     assert f"{capacity._compute_worker_limit(12, 100).maximum} with MetalK8s's default" in meaning
     assert f"a CPU core for every {capacity.DEPLOYMENTS_PER_CORE} nodes" in meaning
     assert f"{memory_mb:.0f} MB of memory" in meaning
+
+
+def test_every_check_has_a_severity_and_a_requirement(reference: str) -> None:
+    rows = read_rows(reference, "Preflight checks")
+
+    assert list(rows) == list(CHECK_NAMES)
+    assert all(severity and requirement for severity, requirement, _ in rows.values())
+    assert rows["clock"][::2] == ["error", "`clock_skew_s`"]
+
+
+def test_limits_of_a_check_leave_out_the_notes_for_developers(reference: str) -> None:
+    limits = read_rows(reference, "Limits of the checks")
+
+    assert limits["bgp"][0].startswith("It connects from the bootstrap node")
+    assert "stale-node" not in limits
+    assert ("three minutes" in limits["repositories"][0], DNF_TIMEOUT_S) == (True, 180)

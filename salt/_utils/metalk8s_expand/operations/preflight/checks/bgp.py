@@ -19,10 +19,14 @@ HINT = (
 
 @check(CheckName.BGP)
 def check_bgp(host: CheckContext) -> CheckFailure | None:
-    """Check that Calico's BGP port is open to and from the host.
+    """Check that Calico's BGP port is open to and from a MetalK8s host.
 
     Their addresses decide which of two nodes connects to the other, so both directions are needed.
     Reaching only some peers is a warning, because the fault may lie with the others.
+
+    Limits: It connects from the bootstrap node to the host, and from the host to up to three nodes.
+    A lone node does not listen yet, so a refusal passes until two are Ready. It does not try
+    IP-in-IP, or a host that already listens on port 179.
     """
     if host.bgp is None:
         return None

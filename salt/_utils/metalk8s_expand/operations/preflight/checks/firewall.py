@@ -57,7 +57,9 @@ _Obstacles = dict[str, str]
 def check_firewall(host: CheckContext) -> CheckFailure | None:
     """Check that no nftables or iptables rule blocks the kubelet, the API server or Pod traffic.
 
-    The result is unknown if a rule depends on kernel state, such as a rate limit or a packet mark.
+    Limits: It reads only the host's own rules. Packet marks, rate limits and ipsets make the result
+    unknown. On MetalK8s, the ``FORWARD`` policy of iptables-nft does not matter, because Calico
+    appends a rule, but a ``DROP`` rule does.
     """
     tables, unreadable = _read_tables(host)
     services = host.facts.get("services") or {}

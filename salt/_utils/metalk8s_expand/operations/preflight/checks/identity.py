@@ -131,7 +131,11 @@ def check_mac(host: CheckContext) -> CheckFailure | None:
 
 @check(CheckName.ADDRESS)
 def check_address(host: CheckContext) -> CheckFailure | None:
-    """Check that the host, and no other machine, has the node's address on each plane."""
+    """Check that the host, and no other machine, has the node's address on each plane.
+
+    Limits: It knows the addresses of all Nodes. It finds other machines with ARP probes, so it
+    misses one that is off or behind a router.
+    """
     declared = host.node.address
     addresses = require_fact(host.facts.get("addresses"), "addresses")
     if declared not in addresses:

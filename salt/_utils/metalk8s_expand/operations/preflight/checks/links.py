@@ -34,6 +34,10 @@ def check_links(host: CheckContext) -> CheckFailure | None:
 
     They must be up and have a carrier, and the workload plane must carry packets of its configured
     MTU. A missing address is reported by the ``address`` and ``planes`` checks.
+
+    Limits: An MTU up to 20 bytes too small is only a warning, because only Calico's tunnels to
+    other subnets break. On a separate workload plane, it pings up to three nodes with full-size
+    packets.
     """
     workload = host.find_plane_addresses(host.cluster.workload_plane)
     failures = list(_check_link_state(host, host.node.address, "control plane", Severity.ERROR))

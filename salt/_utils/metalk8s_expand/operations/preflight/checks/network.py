@@ -217,8 +217,10 @@ def check_subnet(host: CheckContext) -> CheckFailure | None:
 def check_mtu(host: CheckContext) -> CheckFailure | None:
     """Check that packets as large as the interface's MTU reach the API servers.
 
-    If large packets are lost, TCP connections open normally and then hang. But TCP adapts to a
-    server that announces a smaller MTU, so that is only a warning.
+    If large packets are lost, TCP connections open normally and then hang.
+
+    Limits: It only warns if an API server announces a smaller MTU and packets of that size arrive,
+    because TCP then works.
     """
     paths = require_fact(host.facts.get("paths"), "paths")
     lossy = {address: path for address, path in paths.items() if path and path["passes"] is False}
@@ -276,6 +278,9 @@ def check_dns(host: CheckContext) -> CheckFailure | None:
 
     CoreDNS runs on infra nodes. Depending on the deployment, it forwards queries for external
     names to the node's name servers, or only to ``dns_upstream``.
+
+    Limits: Name servers that are all on loopback are an error on a new MetalK8s infra node. Skip
+    the check if ``kubernetes:coreDNS:hostForward`` is false in ``bootstrap.yaml``.
     """
     lookups = require_fact(host.facts.get("resolve"), "resolve")
     unresolved = [

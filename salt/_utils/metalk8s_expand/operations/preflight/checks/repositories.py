@@ -29,7 +29,14 @@ PREREQUISITES = (
 
 @check(CheckName.REPOSITORIES)
 def check_repositories(host: CheckContext) -> CheckFailure | None:
-    """Check that the host's dnf can resolve the deployment's packages, without installing them."""
+    """Check that the host's dnf can resolve the deployment's packages, without installing them.
+
+    Limits: It runs only on MetalK8s, and not on a prepared host. dnf downloads no package, so it
+    misses a wrong signature or a conflict between files. It does download the metadata of all
+    enabled repositories, to a temporary directory in ``/var/cache``; after three minutes, the
+    result is unknown. Its plugins run as usual, so subscription-manager may refresh its list of
+    repositories. Version locks on the packages that MetalK8s pins are ignored.
+    """
     if host.dnf is None or host.dnf["outcome"] == "resolved":
         return None
     output = host.dnf["output"]

@@ -89,7 +89,11 @@ def list_ports_to_query(
 
 @check(CheckName.PORTS)
 def check_ports(host: CheckContext) -> CheckFailure | None:
-    """Check that no other process or Pod uses the ports that the node's roles need."""
+    """Check that no other process or Pod uses the ports that the node's roles need.
+
+    Limits: For a node that gains the role ``master`` or ``etcd``, it includes the host ports of the
+    current Pods, but not of Pods that arrive later, such as a DaemonSet's.
+    """
     # The saltenv's rules permit a specific process on each port. All other ports must be free.
     requirements = host.profile.requirements
     required = _list_required_ports(requirements, host.node.roles)
@@ -165,6 +169,10 @@ def check_packages(host: CheckContext) -> CheckFailure | None:
     package still has its directory for static Pods, and salt-ssh can copy a file.
 
     If the saltenv rejects only some versions of a package, finding that package is a warning.
+
+    Limits: On MetalK8s, it copies a file to ``/var/tmp`` as salt-ssh would, and deletes it. That
+    needs sshd's ``sftp`` subsystem since MetalK8s 134, and ``scp`` on the host before. A prepared
+    host skips the copy.
     """
     conflict = None if host.keeps_installation else _find_conflicting_packages(host)
     if conflict and conflict.severity == Severity.ERROR:

@@ -54,6 +54,10 @@ def check_sysctls(host: CheckContext) -> CheckFailure | None:
     and that no kernel limit is too low.
 
     A low limit alone is a warning.
+
+    Limits: MetalK8s sets its own sysctls, so their current values do not matter. Its deployment
+    fails if ``/etc/sysctl.conf``, or a file that sorts after ``60-metalk8s.conf``, gives one of
+    them another value, even a higher one, sets any key twice, or is malformed.
     """
     deployed = _get_deployed_values(host.profile)
     if ":" in (host.cluster.pod_cidr or ""):
