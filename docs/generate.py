@@ -11,7 +11,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 # Appended, because the folders salt/ and packaging/ have the names of libraries.
-sys.path.append(str(ROOT))
+sys.path += [str(ROOT), str(ROOT / "lab")]
 sys.path.insert(0, str(ROOT / "salt" / "_utils"))
 
 from docs.generator import errors, pillar, reference

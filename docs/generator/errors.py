@@ -20,13 +20,68 @@ HEAD = f"""\
 
 {GENERATED_NOTICE}
 
-[Codes](#codes) · [Classes](#classes) · [SSH failures](#ssh-failures) ·
-[Exit codes](recover.md#exit-codes)
+[Exit codes](#exit-codes) · [Codes](#codes) · [Classes](#classes) · [SSH failures](#ssh-failures)
 """
+# The meaning of each exit code, and what to do. A test compares them with the classes.
+EXIT_CODES = {
+    0: ("success, or nothing to do", ""),
+    1: (
+        "a bug, or a failure in Salt",
+        "follow the message. A bug report needs `report --out=json`",
+    ),
+    2: (
+        "the declaration or an argument is invalid; nothing was changed",
+        "correct each listed key",
+    ),
+    3: (
+        "a host does not meet the requirements, or the etcd snapshot cannot be stored",
+        "fix what is listed. `skip_failed=True` leaves failed hosts out of `expand`",
+    ),
+    4: (
+        "a host, a minion, etcd or the API server is unreachable",
+        "for a host, `check_ssh NODE`; for a minion, `logs NODE`; otherwise `health`",
+    ),
+    5: (
+        "the plan was rejected, or another client changed something",
+        "`plan` or `dry_run=True` shows why",
+    ),
+    6: (
+        "etcd's quorum would be at risk, or etcd or the API server is unhealthy",
+        "repair the members that `health` names",
+    ),
+    7: (
+        "a wait timed out",
+        "the error says what it was waiting for. Its job may still be running: see `status`",
+    ),
+    8: (
+        "a deployment or a health check failed",
+        "fix the first problem, then [resume](recover.md)",
+    ),
+    9: (
+        "another run, job or MetalK8s operation is active, or this run lost the lock",
+        "wait for it to finish, then repeat the command",
+    ),
+    10: ("the run was stopped, or you did not confirm the plan", "[resume](recover.md)"),
+}
 
 
 def render_page() -> str:
-    return "\n".join([HEAD, _codes(), _classes(), _ssh()])
+    return "\n".join([HEAD, _exit_codes(), _codes(), _classes(), _ssh()])
+
+
+def _exit_codes() -> str:
+    rows = [(str(code), *cells) for code, cells in EXIT_CODES.items()]
+    return f"""\
+## Exit codes
+
+{format_table(("Exit code", "Meaning", "What to do"), rows)}
+If several nodes fail, `expand` exits with the code of the first.
+
+The `metalk8s-expand` command itself exits with 1 without root, with 2 for an unknown function or a
+misused option, with 4 if the Salt master is not running, and with 137 if `salt-run` is killed. It
+prints no JSON in these cases. If Ctrl-C or SIGTERM interrupts a function that would then exit with
+0, the command exits with 130 or 143.
+"""
 
 
 def _codes() -> str:

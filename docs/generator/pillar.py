@@ -87,7 +87,7 @@ def render_keys() -> str:
                 (f"`{':'.join(path)}`", "; ".join(facts), str(entry.get("description", "")))
             )
     introduction = (
-        "Keys under `metalk8s_expand`. See also the built-in [profiles](declare.md#profiles) and"
+        "Keys under `metalk8s_expand`. See also the built-in [profiles](#profiles) and"
         " the [thresholds](#thresholds)."
     )
     return f"## Pillar\n\n{introduction}\n\n{format_table(('Key', 'Value', 'Meaning'), rows)}"

@@ -7,9 +7,16 @@ import re
 import textwrap
 
 from docs.generator.checks import render_checks
+from docs.generator.json_output import render_json
 from docs.generator.markdown import GENERATED_NOTICE, format_table
 from docs.generator.pillar import render_keys
 from docs.generator.source import ROOT, SALT, list_public_functions
+from docs.generator.tables import (
+    render_master_options,
+    render_ports,
+    render_profiles,
+    render_versions,
+)
 from metalk8s_expand.operations.expansion.step_table import EXPANSION_STEPS
 from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
 from metalk8s_expand.platform.remote import reset_host
@@ -22,15 +29,22 @@ HEAD = f"""\
 
 {GENERATED_NOTICE}
 
-[Functions](#functions) · [Pillar](#pillar) · [Preflight checks](#preflight-checks) ·
-[States](#states) · [Execution module](#execution-module) · [Steps](#steps) · [Events](#events) ·
-[Paths that a removal wipes](#paths-that-a-removal-wipes) · [Error codes](errors.md)
+[Functions](#functions) · [Pillar](#pillar) · [Profiles](#profiles) ·
+[Master options](#master-options) · [Supported versions](#supported-versions) · [Ports](#ports) ·
+[Preflight checks](#preflight-checks) · [States](#states) · [Execution module](#execution-module) ·
+[Steps](#steps) · [Events](#events) · [JSON](#json) ·
+[Paths that a removal wipes](#paths-that-a-removal-wipes) · [Exit codes and errors](errors.md)
+
+A colon in the name of a key stands for nesting: write `preflight:skip` as `skip:` indented below
+`preflight:`, never as one key.
 """
 
 
 def render_page() -> str:
     sections = (
-        _functions, render_keys, render_checks, _states, _execution_module, _steps, _events, _paths,
+        _functions, render_keys, render_profiles, render_master_options, render_versions,
+        render_ports, render_checks, _states, _execution_module, _steps, _events, render_json,
+        _paths,
     )  # fmt: skip
     return "\n".join([HEAD, *(render() for render in sections)])
 

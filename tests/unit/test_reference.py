@@ -7,13 +7,18 @@ import re
 from pathlib import Path
 
 import pytest
+import yaml
 
 from docs import generate
-from docs.generator import errors
+from docs.generator import errors, json_output
 from docs.generator.reference import PAGE
 from metalk8s_expand.cluster.config.check_names import CHECK_NAMES
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.hosts import roster
+from metalk8s_expand.cluster.nodes.roles import PROFILES
 from metalk8s_expand.operations.preflight.trials import DNF_TIMEOUT_S
-from metalk8s_expand.platform.salt import capacity
+from metalk8s_expand.platform.kubernetes.kubeconfig import find_kubeconfig
+from metalk8s_expand.platform.salt import cache, capacity
 
 pytestmark = pytest.mark.heavy
 
@@ -98,3 +103,35 @@ def test_limits_of_a_check_leave_out_the_notes_for_developers(reference: str) ->
     assert limits["bgp"][0].startswith("It connects from the bootstrap node")
     assert "stale-node" not in limits
     assert ("three minutes" in limits["repositories"][0], DNF_TIMEOUT_S) == (True, 180)
+
+
+def test_profiles_say_what_runs_on_their_nodes(reference: str) -> None:
+    rows = read_rows(reference, "Profiles")
+
+    assert list(rows) == list(PROFILES)
+    assert rows["control-plane"] == ["master, etcd", "master, etcd", "control plane"]
+    assert rows["worker-infra"] == ["infra", "", "infra services, workloads"]
+
+
+def test_master_options_take_effect_as_they_are_shown(reference: str, tmp_path: Path) -> None:
+    snippet = read_section(reference, "Master options").split("```")[1].removeprefix("yaml")
+    snippet = re.sub(r"keep_reports: \d+", "keep_reports: 7", snippet)
+    opts = {**yaml.safe_load(snippet), "cachedir": str(tmp_path)}
+    kubeconfig = find_kubeconfig(opts)
+
+    assert kubeconfig.path == "/etc/salt/metalk8s-expand.kubeconfig"
+    assert kubeconfig.context == "metalk8s-expand"
+    assert cache._read_report_retention(opts) == 7
+    assert roster.build_settings(opts, Settings()).known_hosts == "/etc/salt/known_hosts"
+    assert not re.search(r"metalk8s_expand:\w", reference)
+
+
+@pytest.mark.parametrize("table", json_output.TABLES, ids=lambda table: next(iter(table.meanings)))
+def test_every_json_key_and_value_has_a_meaning(table: json_output.Table) -> None:
+    assert set(table.meanings) == set(table.names), "update docs/generator/json_output.py"
+
+
+def test_every_exit_code_has_a_meaning(generated: dict[Path, str]) -> None:
+    page = generated[errors.PAGE]
+
+    assert list(read_rows(page, "Exit codes")) == ["0", *read_rows(page, "Classes")]

@@ -114,7 +114,7 @@ def test_manual_lists_the_releases_of_the_table():
         for row in SHIPPED
     ]
 
-    assert read_table("install.md", "MetalK8s") == expected
+    assert read_table("reference.md", "MetalK8s") == expected
 
 
 def test_manual_lists_the_tested_versions_of_salt():

@@ -256,7 +256,7 @@ def check_clock(host: CheckContext) -> CheckFailure | None:
 
 @check(CheckName.SWAP)
 def check_swap(host: CheckContext) -> CheckFailure | None:
-    """Check that swap is off. MetalK8s turns it off itself, so there this is only a warning.
+    """Check that swap is off. On MetalK8s, which turns it off itself, this is only a warning.
 
     The kubelet does not start with swap unless failSwapOn is false. A deployment that turns swap
     off itself disables only the entries of /etc/fstab.

@@ -1,0 +1,159 @@
+"""Render the keys and values of the JSON output that programs compare with."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+from docs.generator.markdown import format_table
+from metalk8s_expand.cluster.workloads import blocked_pods, placement, replicas
+from metalk8s_expand.cluster.workloads.recovery_rules import UnrecoveredWorkloadData
+from metalk8s_expand.deployments.interface.saltenv_status import Adjustment, AdjustmentState
+from metalk8s_expand.operations.replacement.rules import Order
+from metalk8s_expand.platform.errors import ErrorData, InvalidFieldData
+
+INTRODUCTION = """\
+## JSON
+
+With `--out=json`, every function prints one document. Findings, plans and the entries of
+`*_details` list the commands that they suggest in `commands`. The report of a removal lists the
+nodes that have left in `removed_nodes`.
+"""
+
+
+class Table(NamedTuple):
+    """A closed set of keys or values. A test compares ``meanings`` with ``names``."""
+
+    introduction: str
+    column: str
+    # As the code defines them.
+    names: Iterable[str]
+    meanings: Mapping[str, str]
+
+
+def _format_keys(data: type) -> str:
+    *keys, last = (f"`{key}`" for key in data.__annotations__)
+    return f"the keys {', '.join(keys)} and {last}"
+
+
+TABLES = (
+    Table(
+        "### The error\n\nA result with a non-zero [exit code](errors.md#exit-codes) has an"
+        " `error`. In a report, it may be in one of the `nodes` instead.",
+        "Key",
+        ErrorData.__annotations__,
+        {
+            "type": "its [class](errors.md#classes)",
+            "code": "its stable [code](errors.md#codes)",
+            "retcode": "the exit code",
+            "retry": "whether the same command may succeed later without any change",
+            "cause": "a more specific reason, such as an [SSH failure](errors.md#ssh-failures)",
+            "message": "what was attempted, and what went wrong",
+            "node": "the node concerned",
+            "hint": "what to do next",
+            "log": "the log file or command that shows more",
+            "commands": "the commands that `message`, `hint` and `log` suggest",
+            "job": "the ID of the Salt job that failed",
+            "problems": "a message for each problem, or for invalid input a mapping with"
+            f" {_format_keys(InvalidFieldData)}",
+            "problem_details": "the `code`, `node`, `message` and `commands` of each problem",
+            "text": "the whole error, formatted for a terminal",
+        },
+    ),
+    Table(
+        "### Unrecovered workloads\n\n`unrecovered_workloads` lists the [workloads](workloads.md)"
+        f" that have not come back after a drain, with {_format_keys(UnrecoveredWorkloadData)}. The"
+        " report's note has the code `workload-starting` for the state `starting`, and"
+        " `workload-not-recovered` for the others.",
+        "`state`",
+        replicas.State,
+        {
+            "starting": "the new Pod is not Ready yet, and nothing has failed. The run does not"
+            " wait for it",
+            "failing": "the new Pod cannot start, or crashes",
+            "unschedulable": "the new Pod has no node, or has returned to the departing one",
+            "not-created": "the controller has created no new Pod, or has given up",
+            "unknown": "the API did not respond",
+        },
+    ),
+    Table(
+        "### Blocked Pods\n\nThe dry run and the report of a removal list the Pods that"
+        " [block the drain](unblock-drain.md) in `blocked_pods`, with"
+        f" {_format_keys(blocked_pods.BlockedPodData)}.",
+        "`cause`",
+        blocked_pods.Cause,
+        {
+            "disruption-budget": "a PodDisruptionBudget allows no disruption",
+            "overlapping-budgets": "several budgets select the Pod, so Kubernetes never evicts it."
+            " The drain fails with exit code 8 as soon as only such Pods remain",
+            "webhook-unavailable": "an admission webhook is down",
+            "admission-denied": "a webhook or policy rejects the eviction",
+            "namespace-terminating": "the Pod is waiting to be deleted with its namespace",
+            "api-error": "the request failed for another reason, such as a missing permission",
+            "finalizer": "the Pod has stopped, but still has a finalizer",
+            "grace-period": "the Pod is still shutting down, or may take longer than the timeout",
+            "not-terminated": "the grace period is over, but the kubelet has not ended the Pod",
+        },
+    ),
+    Table(
+        "### Unschedulable Pods\n\nThe plan of a removal lists the Pods that no other node can take"
+        " in `unschedulable_pods`. They do not stop the removal. This is an estimate: it ignores"
+        " Pod affinity, topology spread, host ports and preemption, applies anti-affinity only"
+        f" within a node, and reads the Pods of at most {placement.MAX_NODES_TO_READ} other nodes"
+        " for each node that leaves.",
+        "`cause`",
+        placement.CAUSES,
+        {
+            "node-selector": "no node matches the Pod's node selector or node affinity",
+            "taints": "the matching nodes are tainted, cordoned or not Ready",
+            "anti-affinity": "the Pod's anti-affinity excludes the matching nodes",
+            "resources": "the matching nodes have no room for the Pod's requests",
+        },
+    ),
+    Table(
+        "### Order of a replacement\n\n`replace_node` chooses the `order`. The old node's health"
+        " does not affect it.",
+        "`order`",
+        Order,
+        {
+            "add-first": "the new node has another name and address. If the removal fails, the new"
+            " node is in service, and the old one may be partly removed",
+            "remove-first": "the name or the address is reused, `force=True` is given, or the old"
+            " node's removal has begun. If the addition fails, the cluster has one node fewer until"
+            " you repeat the command",
+            "add-only": "no old node is left, as in a resumed run",
+        },
+    ),
+    Table(
+        "### Adjustments\n\nIn the result of `status`, each of the `saltenvs` has the `adjustments`"
+        " to [MetalK8s's deployment](deployment.md). On a standalone master, `saltenvs` is"
+        " empty.",
+        "Adjustment",
+        Adjustment,
+        {
+            "controller_manager": "the controller managers are not killed",
+            "coredns": "CoreDNS restarts once per run, instead of once per infra node",
+            "etcd_learner": "a new etcd member joins as a learner",
+            "uncordon": "a node is uncordoned only after its verification",
+        },
+    ),
+    Table(
+        "Each has one of these values.",
+        "Value",
+        AdjustmentState,
+        {
+            "applies": "`expand` makes the adjustment",
+            "not needed": "this deployment does not cause the disruption",
+            "unavailable": "the deployment may cause the disruption, and `expand` cannot avoid it",
+            "unknown": "a fault or a timeout prevented the inspection",
+        },
+    ),
+)
+
+
+def render_json() -> str:
+    parts = [INTRODUCTION]
+    for table in TABLES:
+        rows = [(f"`{name}`", table.meanings[name]) for name in table.names]
+        parts.append(f"{table.introduction}\n\n{format_table((table.column, 'Meaning'), rows)}")
+    return "\n".join(parts)
