@@ -12,7 +12,7 @@ holds a cluster-wide lock, so only one run is active at a time. A plan lists the
 would take, and its digest is a hash that identifies it. Preflight checks test a host before it is
 changed. A node's API proxy is the local load balancer through which it reaches the API servers.
 
-docs/recover.md lists the exit codes.
+docs/errors.md lists the exit codes.
 
 The ``problems`` of an error, the ``notes`` of a report and ``warnings`` are lists of messages. For
 programs, ``problem_details``, ``note_details`` and ``warning_details`` have one entry for each

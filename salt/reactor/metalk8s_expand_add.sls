@@ -1,6 +1,6 @@
 #!py
 """
-Queue the addition of a declared node on the event ``metalk8s/expand/add``. See docs/automate.md.
+Queue the addition of a declared node on the event ``metalk8s/expand/add``. See docs/reactor.md.
 
 This file uses the Python renderer, so that event data never passes through Jinja or YAML. The node name is either passed on
 as a value or rejected. The reaction only queues the request; a scheduled job on the master processes the queue.
