@@ -78,7 +78,7 @@ def render_example() -> str:
 
 def render_keys() -> str:
     rows, found = [], build_schema()
-    for name, part in found["properties"].items():
+    for name, part in found["$defs"]["declaration"]["properties"].items():
         for path, entry, required in _keys((name,), part, found["$defs"], False):
             facts = [_kind(entry), *(["required"] if required else [])]
             if "default" in entry:
@@ -87,7 +87,7 @@ def render_keys() -> str:
                 (f"`{':'.join(path)}`", "; ".join(facts), str(entry.get("description", "")))
             )
     introduction = (
-        "Keys under `metalk8s_expand`. See also the built-in [profiles](declare.md#profiles) and"
+        "Keys under `metalk8s_expand`. See also the built-in [profiles](#profiles) and"
         " the [thresholds](#thresholds)."
     )
     return f"## Pillar\n\n{introduction}\n\n{format_table(('Key', 'Value', 'Meaning'), rows)}"

@@ -71,7 +71,7 @@ def check_network(host: CheckContext) -> CheckFailure | None:
 
 @check(CheckName.PLANES)
 def check_planes(host: CheckContext) -> CheckFailure | None:
-    """Check that the host has an address in both the control plane and the workload plane.
+    """Check that a MetalK8s host has an address in both the control plane and the workload plane.
 
     A deployment with planes uses the host's first address in each, and fails if there is none. It
     must pick the declared address, which is not guaranteed if the host has several.
@@ -191,9 +191,8 @@ def check_route(host: CheckContext) -> CheckFailure | None:
 
 @check(CheckName.SUBNET)
 def check_subnet(host: CheckContext) -> CheckFailure | None:
-    """Check that there is no router between the host and the other nodes.
-
-    This applies only to a Pod network without tunnels, which routes directly to each node.
+    """Check that no router separates the host from the other nodes, in the standalone deployment.
+    MetalK8s allows routers, because its Pod network has tunnels.
     """
     if host.profile.network_plugin.tunnel_header_bytes is not None:
         return None
@@ -218,8 +217,10 @@ def check_subnet(host: CheckContext) -> CheckFailure | None:
 def check_mtu(host: CheckContext) -> CheckFailure | None:
     """Check that packets as large as the interface's MTU reach the API servers.
 
-    If large packets are lost, TCP connections open normally and then hang. But TCP adapts to a
-    server that announces a smaller MTU, so that is only a warning.
+    If large packets are lost, TCP connections open normally and then hang.
+
+    Limits: It only warns if an API server announces a smaller MTU and packets of that size arrive,
+    because TCP then works.
     """
     paths = require_fact(host.facts.get("paths"), "paths")
     lossy = {address: path for address, path in paths.items() if path and path["passes"] is False}
@@ -277,6 +278,9 @@ def check_dns(host: CheckContext) -> CheckFailure | None:
 
     CoreDNS runs on infra nodes. Depending on the deployment, it forwards queries for external
     names to the node's name servers, or only to ``dns_upstream``.
+
+    Limits: Name servers that are all on loopback are an error on a new MetalK8s infra node. Skip
+    the check if ``kubernetes:coreDNS:hostForward`` is false in ``bootstrap.yaml``.
     """
     lookups = require_fact(host.facts.get("resolve"), "resolve")
     unresolved = [
