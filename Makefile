@@ -62,7 +62,7 @@ SLOW_SUITES := setup sweep coverage slow-services other-salt release-tests nodes
 
 .PHONY: help demo check test test-slow test-full pytest properties simulate versions lint $(LINTERS) \
 	$(TEST_SUITES) $(SLOW_SUITES) lab-check lab-build docs compile-tests browser chromium \
-	salt-synced salt-installed bench chaos samples bundle bundle-3002 runtime old-salt release clean
+	salt-synced salt-installed bench chaos screenshot bundle bundle-3002 runtime old-salt release clean
 
 help:
 	@echo 'Usage: make TARGET'
@@ -223,10 +223,10 @@ chaos: $(VENV)/.done lab-build ## Inject faults into expansions and replacements
 docs: $(VENV_DOCS)/.done ## Build the manual as HTML and check its spelling
 	$(VENV_DOCS)/bin/sphinx-build --fail-on-warning --fresh-env --quiet -b html docs docs/_build/html
 	git ls-files docs '*.md' pillar salt packaging lab/metalk8s_lab | xargs $(VENV_DOCS)/bin/codespell
-	@echo docs/_build/html/add-nodes.html
+	@echo docs/_build/html/index.html
 
-samples: $(VENV)/.done chromium lab-build ## Record the manual's output samples and screenshot in a lab (root)
-	$(BIN)/python -m docs.samples
+screenshot: $(VENV)/.done chromium lab-build ## Take the manual's picture of a report in a lab (root)
+	$(BIN)/python -m docs.screenshot
 
 # This needs no virtual environment, so that it works on an operator's machine.
 bundle: ## Build the archive that installs the extension on MetalK8s

@@ -10,7 +10,6 @@ author = "the metalk8s-expand authors"
 release = re.search(r'__version__ = "([^"]+)"', LIBRARY.read_text(encoding="utf-8"))[1]
 extensions = ["myst_parser"]
 myst_heading_anchors = 3
-root_doc = "add-nodes"
 exclude_patterns = ["_build"]
 # Code blocks have placeholders that no lexer knows.
 highlight_language = "none"

@@ -1,23 +1,24 @@
-"""Parse the commands and outputs in the manual, so that tests run exactly what operators type.
+"""Parse the snippets and outputs in the manual, so that tests run exactly what operators type.
 
-A marker above a block of commands says how the block is tested. It is an HTML comment, and applies
-to all blocks up to the next marker:
+A snippet is a fenced block of commands or of configuration. A marker above it says how it is tested.
+The marker is an HTML comment, and applies to all snippets up to the next one:
 
-``<!-- run: SITUATION -->``
-    ``tests/lab`` runs the block in one of ``SITUATIONS``. Each command must exit with code 0; with
-    ``, exit code N`` the last one must exit with N.
+``<!-- run -->``
+    A lab test follows the page, and types its commands with ``tests/lab/book.py``. Each must exit with
+    code 0; with ``<!-- run: exit code N -->``, the last one must exit with N.
 ``<!-- tested: tests/lab/test_x.py -->``
-    These tests, separated by commas, run the commands with other names and values.
+    These tests, separated by commas, run the snippet, possibly with other names and values.
 ``<!-- not tested: REASON -->``
-    No test can run the commands, for this reason.
+    No test can run the snippet, for this reason.
 
-``<!-- shown -->`` above a block of text says that the last command before it prints this text. A line
-``…`` stands for any number of lines.
+A block of ``text`` is the output of the snippet before it. A line ``…`` stands for any number of lines.
+A snippet of configuration names its file in a comment on its first line.
 """
 
 from __future__ import annotations
 
 import re
+import textwrap
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -25,16 +26,9 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 DOCS = ROOT / "docs"
 GENERATED_PAGES = ("errors.md", "reference.md")
-SITUATIONS = (
-    "on blank hosts",
-    "on the expanded cluster",
-    "during a run",
-    "with a full disk on worker-1",
-)
 _TITLE = re.compile(r"#+ ([0-9]+)\. .+")
-_MARK = re.compile(r" *<!-- (run|tested|not tested): (.+) -->")
-_EXIT_CODE = re.compile(r"(.+), exit code ([0-9]+)")
-_FENCE = re.compile(r" *```([a-z]*)")
+_MARK = re.compile(r" *<!-- (run|tested|not tested)(?:: (.+))? -->")
+_FENCE = re.compile(r" *```([a-z-]*)")
 _PROMPT = re.compile(r"(?:root@([a-z0-9-]+) )?[$#] (.+)")
 _FUNCTION = re.compile(r"(?:\bmetalk8s_expand\.|[$#] metalk8s-expand )([a-z_]+)")
 _OPTION = re.compile(r" ([a-z_]+)=")
@@ -52,31 +46,40 @@ class Command:
 class Mark:
     """A parsed marker. All fields are empty for a block that has no marker."""
 
-    situation: str = ""
+    is_run: bool = False
     code: int = 0
     tests: tuple[str, ...] = ()
     reason: str = ""
 
     @classmethod
-    def parse(cls, kind: str, text: str) -> Mark:
+    def parse(cls, kind: str, text: str = "") -> Mark:
         """Parse a marker from its kind and the text after the colon."""
         if kind == "tested":
             return cls(tests=tuple(re.split(r",\s*", text)))
         if kind == "not tested":
             return cls(reason=text)
-        code = _EXIT_CODE.fullmatch(text)
-        return cls(code[1], int(code[2])) if code else cls(text)
+        return cls(is_run=True, code=int(text.removeprefix("exit code ") or 0))
 
 
 @dataclass(frozen=True)
 class Block:
-    """A block of commands, with its location in the manual, its marker and its sample output."""
+    """A snippet, with its location in the manual, its marker and its sample output."""
 
     page: str
     line: int
     lines: tuple[str, ...]
     mark: Mark = field(default_factory=Mark)
     shown: list[str] = field(default_factory=list)
+    language: str = "console"
+
+    @property
+    def text(self) -> str:
+        return "".join(f"{line}\n" for line in self.lines)
+
+    @property
+    def path(self) -> str:
+        """Return the file that a snippet of configuration belongs in, if it names one."""
+        return self.lines[0][2:] if self.lines[0].startswith("# /") and not self.commands else ""
 
     @property
     def names(self) -> set[str]:
@@ -89,6 +92,8 @@ class Block:
     @property
     def commands(self) -> list[Command]:
         """Return the commands, with continuation lines joined."""
+        if self.language != "console":
+            return []
         matches = (_PROMPT.fullmatch(line) for line in self._joined())
         return [Command(match[1] or "", match[2]) for match in matches if match]
 
@@ -98,7 +103,7 @@ class Block:
         return [line for line in self._joined() if not _PROMPT.fullmatch(line)]
 
     def _joined(self) -> list[str]:
-        return re.sub(r" *\\\n", " ", "\n".join(self.lines)).splitlines()
+        return re.sub(r" *\\\n *", " ", "\n".join(self.lines)).splitlines()
 
     def __str__(self) -> str:
         return f"{self.page}:{self.line}"
@@ -106,11 +111,12 @@ class Block:
 
 def pages(top: Path = DOCS) -> list[Path]:
     """Return the pages of the manual that are written by hand."""
-    return [path for path in sorted(top.glob("*.md")) if path.name not in GENERATED_PAGES]
+    paths = [*sorted(top.glob("*.md")), *sorted(top.glob("dev/*.md"))]
+    return [path for path in paths if path.name not in GENERATED_PAGES]
 
 
 def blocks(top: Path = DOCS) -> Iterator[Block]:
-    """Yield every block of commands of all pages, in the order of pages and lines."""
+    """Yield every snippet of all pages, in the order of pages and lines."""
     for path in pages(top):
         yield from _blocks(path.name, path.read_text(encoding="utf-8").splitlines())
 
@@ -135,15 +141,15 @@ def _blocks(page: str, lines: list[str]) -> Iterator[Block]:
     mark, page_blocks, number = Mark(), [], 0
     while number < len(lines):
         if marker := _MARK.fullmatch(lines[number]):
-            mark = Mark.parse(marker[1], marker[2])
+            mark = Mark.parse(marker[1], marker[2] or "")
         elif fence := _FENCE.fullmatch(lines[number]):
             end = next(
                 index for index in range(number + 1, len(lines)) if lines[index].strip() == "```"
             )
-            inner = tuple(line.strip() for line in lines[number + 1 : end] if line.strip())
-            if fence[1] == "console":
-                page_blocks.append(Block(page, number + 1, inner, mark))
-            elif lines[number - 1].strip() == "<!-- shown -->" and page_blocks:
+            inner = textwrap.dedent("\n".join(lines[number + 1 : end])).splitlines()
+            if fence[1] != "text":
+                page_blocks.append(Block(page, number + 1, tuple(inner), mark, language=fence[1]))
+            elif page_blocks:
                 page_blocks[-1].shown.extend(inner)
             number = end
         number += 1

@@ -8,6 +8,10 @@ from collections.abc import Sequence
 # Patterns for what varies between equivalent runs, and the placeholder for each.
 _DIFFERS = (
     (r"\b\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(?:\.\d+)?Z?", "TIME"),
+    (r"\[\d\d:\d\d\]", "CLOCK"),
+    (r"\b(?:\d+ min )?\d+(?:\.\d+)? s\b", "DURATION"),
+    (r"\bSHA256:[\w+/]+|\bAAAA[\w+/=]+", "KEY"),
+    (r"-[a-z0-9]{8,10}-[a-z0-9]{5}\b", "-POD"),
     (r"\b\d{20}\b", "JOB"),
     (r"\b\d{14}\b", "RUN"),
     (r"\b(?=[a-f]*\d)[0-9a-f]{12,}\b", "DIGEST"),

@@ -102,6 +102,7 @@ def collect_files(root: Path) -> dict[str, bytes]:
     salt_files = {name: path.read_bytes() for name, path in _find_salt_files(root / "salt")}
     for served_path, data in _pack_library(root, salt_files).items():
         files[f"salt/{served_path}"] = data
+    # The contributors' pages in docs/dev are not shipped.
     for path in sorted((root / "docs").glob("*.md")):
         files[f"docs/{path.name}"] = path.read_bytes()
     return files

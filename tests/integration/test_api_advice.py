@@ -113,7 +113,7 @@ def test_expired_certificate_names_the_file_and_the_date(access: Access) -> None
     )
     for fact in (f"{access.certificate}.crt", str(access.path), f"{expiry:%Y-%m-%d}"):
         assert fact in error.message
-    assert "docs/security.md" in str(error.hint)
+    assert "docs/restrict-kubeconfig.md" in str(error.hint)
     access.sign()
     access.assert_works()
 

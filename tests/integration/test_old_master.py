@@ -142,7 +142,7 @@ def test_documented_functions_exist_with_their_arguments(
 
 
 def test_documented_sls_and_reactor_files_are_served(master: OldMaster) -> None:
-    text = (DOCS / "automate.md").read_text()
+    text = (DOCS / "automate.md").read_text() + (DOCS / "reactor.md").read_text()
     orchestrations = re.findall(r"state\.orchestrate ([\w.]+)", text)
     reactors = re.findall(r"salt://([\w./]+)", text)
     _, served = master.run("fileserver.file_list", f"saltenv={SALTENV}")

@@ -1,4 +1,4 @@
-"""Save and restore etcd with real members, during writes, by the commands of docs/etcd.md."""
+"""Save and restore etcd with real members, during writes, by the commands of docs/restore-etcd.md."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ class Writer:
 
 def restore(host: Host, path: str) -> None:
     """Run the documented command with the names of this host."""
-    commands = (command.text for command in steps("etcd.md")[3])
+    commands = (command.text for command in steps("restore-etcd.md")[3])
     command_line = next(text for text in commands if text.startswith("etcdutl snapshot restore"))
     replacements = {
         "$snapshot": path,

@@ -1,7 +1,8 @@
-"""Run the manual's command blocks verbatim in shells on the lab's hosts.
+"""Follow the manual's snippets verbatim on the lab's hosts.
 
-The commands of a block whose prompts name the same host run in one shell, so that variables and
-functions carry over. The shell starts in an empty directory, which is deleted at the end.
+The commands of a page whose prompts name the same host run in one shell, so that variables carry
+over. The shell starts in root's home directory. With ``RECORD_MANUAL=DIRECTORY``, the output of each
+snippet is saved there instead of being compared with the page.
 """
 
 from __future__ import annotations
@@ -12,22 +13,21 @@ import selectors
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from typing import Any
+from pathlib import Path
 
-import pytest
+import yaml
 
 from tests.documented import Block, blocks
-from tests.lab.hosts import ENVIRONMENT, LAB, REPOSITORY
+from tests.lab.hosts import ENVIRONMENT, LAB, REPOSITORY, SALTENV, kubectl, on
 from tests.recorded import problems
 
-# The lab host for each prompt in the manual. An empty prompt means the bootstrap node.
-PLACES = {"": "bootstrap", "master": "bootstrap", "bootstrap": "bootstrap", "host": "worker-1"}
-# The blocks of the other pages are marked ``full``.
-FIRST_PAGE = "add-nodes.md"
-PATIENCE_S = 300
+DECLARATION = "/etc/metalk8s/metalk8s-expand/metalk8s_expand.sls"
+# The host in a prompt that stands for the machine on which the lab runs.
+MACHINE = "machine"
+PATIENCE_S = 1800
 _END = "END-OF-THE-COMMAND"
 
 
@@ -94,45 +94,107 @@ class Reader:
     def __init__(self, shells: ExitStack) -> None:
         self._stack = shells
         self._shells: dict[str, Shell] = {}
+        self._digest = ""
 
     def follow(self, block: Block) -> None:
-        """Type the commands of a block; compare the exit codes and the outputs."""
-        assert block.commands
+        """Type the commands of a snippet, or put its configuration in place."""
+        if block.commands:
+            self._type(block)
+        elif block.path == DECLARATION:
+            declare(yaml.safe_load(block.text)["metalk8s_expand"]["nodes"])
+        elif block.path:
+            on("bootstrap", "tee", block.path, stdin=block.text)
+        elif block.language == "sls":
+            on("bootstrap", "tee", f"/srv/scality/{SALTENV}/salt/manual.sls", stdin=block.text)
+            orchestrate = ("salt-run", "state.orchestrate", "manual", f"saltenv={SALTENV}")
+            output = on("bootstrap", *orchestrate).stdout
+            assert re.search(r"Succeeded: +[1-9].*\nFailed: +0", output), f"{block}: {output}"
+        else:
+            kubectl("apply", "--filename=-", stdin=block.text)
+
+    def _type(self, block: Block) -> None:
+        output = ""
         for number, command in enumerate(block.commands, 1):
             expected_code = block.mark.code if number == len(block.commands) else 0
-            result = self._shell(command.where).type(command.text)
+            text = command.text.replace("plan=DIGEST", f"plan={self._digest}")
+            result = self._shell(command.where or "bootstrap").type(text)
+            # Progress precedes the result.
+            output += result.stderr + result.stdout
+            if digests := re.findall(r"plan=([0-9a-f]{12})", result.stdout):
+                self._digest = digests[-1]
             assert result.code == expected_code, (
-                f"{block}: {command.text} ended with {result.code}\n{result.stdout}\n{result.stderr}"
+                f"{block}: {text} ended with {result.code}\n{output}"
             )
-        differences = problems(block.shown, result.stdout)
+        if directory := os.environ.get("RECORD_MANUAL"):
+            name = re.sub(r"[^\w=]+", "-", block.commands[0].text)[:80]
+            Path(directory, f"{block.page}.{name}.txt").write_text(output, encoding="utf-8")
+            return
+        differences = problems(block.shown, output)
         assert not differences, "\n".join([f"{block}:", *differences])
 
-    def _shell(self, where: str) -> Shell:
-        host = PLACES.get(where, where)
+    def _shell(self, host: str) -> Shell:
         if host not in self._shells:
-            shell = self._shells[host] = Shell([LAB, "exec", host, "--"])
+            shell = self._shells[host] = Shell([] if host == MACHINE else [LAB, "exec", host, "--"])
             self._stack.callback(shell.close)
-            mktemp_result = shell.type('made=$(mktemp -d) && cd "$made" && echo "$made"')
-            assert mktemp_result.code == 0, mktemp_result
-            self._stack.callback(shell.type, f"cd / && rm -rf {mktemp_result.stdout.strip()}")
+            if host != MACHINE:
+                shell.type("cd")
         return self._shells[host]
 
 
-def cases(situation: str, select: Callable[[Block], bool] = lambda _: True) -> Any:
-    """Return the blocks of a situation as parameters; the ID is the page and the first command."""
-    parameters = [
-        pytest.param(
-            block,
-            marks=() if block.page == FIRST_PAGE else pytest.mark.full,
-            id=f"{block.page.removesuffix('.md')}: {block.commands[0].text[:70]}",
-        )
-        for block in blocks()
-        if block.mark.situation == situation and select(block)
-    ]
-    return pytest.mark.parametrize("block", parameters)
+class Guide:
+    """The snippets of a page that are marked ``run``, and how far a reader has come."""
+
+    def __init__(self, page: str, page_reader: Reader) -> None:
+        self.remaining = [block for block in blocks() if block.page == page and block.mark.is_run]
+        self._reader = page_reader
+
+    def follow(self, until: str | None = None) -> None:
+        """Follow the remaining snippets, or only those before the first that contains a text."""
+        while self.remaining and not (until and until in self.remaining[0].text):
+            self._reader.follow(self.remaining[0])
+            self.remaining.pop(0)
+        assert self.remaining or not until, f"no snippet contains {until}"
+
+    def insist(self, timeout: float = 300) -> None:
+        """Repeat the next snippet until it succeeds, where the page tells its reader to."""
+        deadline = time.monotonic() + timeout
+        while True:
+            try:
+                self._reader.follow(self.remaining[0])
+                break
+            except AssertionError:
+                if time.monotonic() > deadline:
+                    raise
+                time.sleep(5)
+        self.remaining.pop(0)
 
 
 def reader() -> Iterator[Reader]:
     """Yield a reader, and close its shells afterwards."""
     with ExitStack() as shells:
         yield Reader(shells)
+
+
+@contextmanager
+def open_guide(page: str) -> Iterator[Guide]:
+    """Yield a guide, so that a test can do what its prose asks for. Then follow the rest of it."""
+    with ExitStack() as shells:
+        guide = Guide(page, Reader(shells))
+        assert guide.remaining, f"{page} has no snippet to run"
+        yield guide
+        guide.follow()
+
+
+def read_declaration():
+    return yaml.safe_load(on("bootstrap", "cat", DECLARATION).stdout)
+
+
+def declare(entries) -> None:
+    """Replace the entries of these nodes, except for their SSH settings. None deletes an entry."""
+    declaration = read_declaration()
+    nodes = declaration["metalk8s_expand"]["nodes"]
+    for name, entry in entries.items():
+        previous = nodes.pop(name, {})
+        if entry is not None:
+            nodes[name] = {"ssh": previous["ssh"], **entry} if "ssh" in previous else entry
+    on("bootstrap", "tee", DECLARATION, stdin=yaml.safe_dump(declaration))

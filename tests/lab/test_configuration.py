@@ -125,9 +125,9 @@ def test_invalid_declaration_does_not_break_the_pillar_of_existing_nodes(
 
 
 def test_first_commands_of_readme_run_on_the_bootstrap_node() -> None:
-    introduction = README.read_text().partition("\n## ")[0]
-    commands = re.findall(r"^ +(metalk8s-expand \w+)", introduction, re.MULTILINE)
-    assert [command.split()[1] for command in commands] == ["plan", "prepare", "expand"]
+    commands = re.findall(r"^ +(metalk8s-expand \w+)", README.read_text(), re.MULTILINE)
+    functions = [command.split()[1] for command in commands]
+    assert functions == ["host_keys", "plan", "prepare", "expand"]
     previews = [f"{command} test=True" for command in commands]
     process = on(
         "bootstrap", "bash", "-ec", "; ".join([*previews, "metalk8s-expand status --verbose"])

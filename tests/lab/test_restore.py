@@ -1,4 +1,4 @@
-"""Lose the whole control plane and restore it with the commands of docs/etcd.md on real nodes."""
+"""Lose the whole control plane and restore it with the commands of docs/restore-etcd.md on real nodes."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def do(number: int, host: str, without: Sequence[str] = (), **values: str) -> st
     ``values`` replace its variables. Commands that query a state are repeated until they succeed.
     """
     lines = ["set -e", "cd /"]
-    for command in steps("etcd.md")[number]:
+    for command in steps("restore-etcd.md")[number]:
         variable = command.text.partition("=")[0]
         if variable in values:
             lines.append(f"{variable}='{values[variable]}'")

@@ -26,8 +26,22 @@ def reader() -> Iterator[Reader]:
         yield Reader(shells)
 
 
+def test_reader_applies_the_digest_that_a_plan_has_printed(reader: Reader) -> None:
+    reader.follow(block("echo expand plan=5992b8d209ac"))
+    reader.follow(block("test plan=DIGEST = plan=5992b8d209ac"))
+
+
+def test_reader_compares_progress_and_result_with_the_page(reader: Reader) -> None:
+    shown = block("echo result; echo progress >&2")
+    shown.shown.extend(["progress", "result"])
+    reader.follow(shown)
+    shown.shown.append("more")
+    with pytest.raises(AssertionError):
+        reader.follow(shown)
+
+
 def block(*commands: str, code: int = 0) -> Block:
-    return Block("a.md", 1, tuple(f"$ {text}" for text in commands), Mark("blank", code))
+    return Block("a.md", 1, tuple(f"$ {text}" for text in commands), Mark(is_run=True, code=code))
 
 
 def test_shell_keeps_what_a_command_has_defined(shell: Shell) -> None:

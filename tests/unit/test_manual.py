@@ -2,34 +2,19 @@
 
 from __future__ import annotations
 
-import os
+import json
 import re
 from pathlib import Path
 
+import jsonschema
 import pytest
+import yaml
 
-from docs import generate
-from docs.generator import errors
-from docs.generator.reference import PAGE
-from metalk8s_expand.cluster.config.check_names import CHECK_NAMES
-from metalk8s_expand.cluster.nodes.roles import PROFILES, format_label_key
-from tests.documented import DOCS, ROOT, SITUATIONS, Command, blocks, steps
+from metalk8s_expand.cluster.config import settings
+from tests.documented import DOCS, ROOT, Command, Mark, blocks, steps
 from tests.recorded import problems
 
 README = ROOT / "README.md"
-
-
-@pytest.fixture(scope="module")
-def generated() -> dict[Path, str]:
-    return generate.written()
-
-
-@pytest.mark.heavy
-def test_generated_files_are_up_to_date(generated: dict[Path, str]) -> None:
-    for path, text in generated.items():
-        if os.environ.get("UPDATE_GOLDEN"):
-            path.write_text(text, encoding="utf-8")
-        assert text == path.read_text(encoding="utf-8"), f"{path}: run python docs/generate.py"
 
 
 def anchors(page: Path) -> set[str]:
@@ -40,7 +25,7 @@ def anchors(page: Path) -> set[str]:
 
 def test_links_point_to_existing_pages_and_headings() -> None:
     broken = []
-    for page in [*ROOT.glob("*.md"), *DOCS.glob("*.md")]:
+    for page in [*ROOT.glob("*.md"), *DOCS.glob("*.md"), *DOCS.glob("dev/*.md")]:
         # Jinja's ``salt["name"](argument)`` in a code block looks like a link.
         text = re.sub(r"(?s)```.*?```", "", page.read_text(encoding="utf-8"))
         for link in re.findall(r"\]\(([^)\s]+)\)|<img src=\"([^\"]+)\"", text):
@@ -53,43 +38,67 @@ def test_links_point_to_existing_pages_and_headings() -> None:
     assert broken == []
 
 
-def test_readme_links_to_every_page() -> None:
-    text = README.read_text(encoding="utf-8")
-    assert [page.name for page in DOCS.glob("*.md") if f"(docs/{page.name})" not in text] == []
+@pytest.mark.parametrize("directory", [DOCS, DOCS / "dev"], ids=lambda path: path.name)
+def test_index_links_to_every_page(directory: Path) -> None:
+    text = (directory / "index.md").read_text(encoding="utf-8")
+    pages = {page.name for page in directory.glob("*.md")} - {"index.md"}
+    assert sorted(name for name in pages if f"({name})" not in text) == []
 
 
-def test_table_of_profiles_matches_the_code() -> None:
-    text = (DOCS / "declare.md").read_text(encoding="utf-8").partition("\n| Profile |")[2]
-    rows = [line.split("|")[1:4] for line in text.partition("\n\n")[0].splitlines()[2:]]
-    documented = {
-        name.strip(" `"): (
-            set(re.findall(r"\w+", roles)),
-            set(map(format_label_key, re.findall(r"\w+", taints))),
-        )
-        for name, roles, taints in rows
-    }
+def test_shipped_pages_do_not_link_to_those_of_contributors() -> None:
+    pages = [README, ROOT / "SECURITY.md", *DOCS.glob("*.md")]
+    link = re.compile(r"\]\((?:docs/)?dev/")
+    assert [page.name for page in pages if link.search(page.read_text(encoding="utf-8"))] == []
 
-    assert documented == {
-        name: (set(profile.roles), {taint.key for taint in profile.taints})
-        for name, profile in PROFILES.items()
-    }
+
+def test_every_snippet_is_run_or_tested_or_says_why_not() -> None:
+    unmarked = [str(block) for block in blocks() if block.mark == Mark()]
+    assert unmarked == [], "tests/documented.py has the marks"
+    consoles = [block for block in blocks() if block.language == "console"]
+    assert [str(block) for block in consoles if block.printed or not block.commands] == []
+
+
+def test_a_lab_test_follows_every_page_with_snippets_to_run() -> None:
+    sources = "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("tests/lab/*.py"))
+    pages = {block.page for block in blocks() if block.mark.is_run}
+    assert sorted(page for page in pages if f'"{page}"' not in sources) == []
+
+
+def test_run_in_readme_is_that_of_the_tutorial() -> None:
+    [run] = re.findall(r"(?s)```text\n(.*?)```", README.read_text(encoding="utf-8"))
+    command, *output = run.splitlines()
+    assert (command, output) in [(block.lines[0], block.shown) for block in blocks()]
+
+
+def load_yaml_snippets() -> list[tuple[str, dict]]:
+    """Return the file that each snippet of YAML belongs in, and its content."""
+    return [
+        (block.path, yaml.safe_load(block.text))
+        for block in (*blocks(), *blocks(ROOT))
+        if block.language == "yaml"
+    ]
 
 
 @pytest.mark.heavy
-def test_page_of_errors_has_one_line_for_a_code(generated: dict[Path, str]) -> None:
-    table = generated[errors.PAGE].partition("\n## Classes")[0]
-    codes = re.findall(r"^\| `([\w-]+)` \| \S", table, re.MULTILINE)
+def test_declarations_pass_the_schema_and_the_parser() -> None:
+    schema = json.loads((ROOT / "pillar/metalk8s_expand.schema.json").read_text(encoding="utf-8"))
+    validator = jsonschema.Draft202012Validator(schema)
+    files = [content for path, content in load_yaml_snippets() if path.endswith(".sls")]
+    assert files
+    for content in files:
+        validator.validate(content)
+        declaration = content["metalk8s_expand"]
+        parsed = settings.parse({"defaults": {"version": "134.0.0"}, **declaration})
+        assert parsed.nodes.keys() == declaration["nodes"].keys()
 
-    assert len(codes) == len(set(codes))
-    assert {"host-down", "host-is-on", "internal-error", "deployment", *CHECK_NAMES} <= set(codes)
 
-
-def test_every_block_of_commands_is_run_or_tested_or_says_why_not() -> None:
-    unmarked = [str(block) for block in blocks() if block.mark == type(block.mark)()]
-    assert unmarked == [], "tests/documented.py has the marks"
-    assert [str(block) for block in blocks() if not block.commands] == []
-    assert {str(block): block.printed for block in blocks() if block.printed} == {}
-    assert {block.mark.situation for block in blocks()} - {""} <= set(SITUATIONS)
+def test_other_yaml_is_a_manifest_or_has_nested_master_options() -> None:
+    for path, content in load_yaml_snippets():
+        if path.startswith("/etc/salt/master.d/"):
+            assert path.endswith(".conf")
+            assert [key for key in content if ":" in key] == []
+        elif not path.endswith(".sls"):
+            assert {"apiVersion", "kind"} <= content.keys()
 
 
 def test_tests_of_blocks_exist_and_name_functions_and_arguments() -> None:
@@ -106,7 +115,7 @@ def test_tests_of_blocks_exist_and_name_functions_and_arguments() -> None:
 
 
 def test_restore_has_its_steps_in_order() -> None:
-    commands_by_step = steps("etcd.md")
+    commands_by_step = steps("restore-etcd.md")
     assert {number: len(commands) for number, commands in commands_by_step.items()} == {
         1: 4, 2: 2, 3: 14, 4: 7, 5: 5, 6: 3,
     }  # fmt: skip
@@ -123,13 +132,13 @@ def test_marker_applies_until_next_marker(tmp_path: Path) -> None:
     (tmp_path / "a.md").write_text(
         "```console\n# one\n```\n\n<!-- tested: tests/x.py, tests/y.py -->\n```console\n"
         "# salt-run metalk8s_expand.plan wait_s=1\nroot@worker-1 $ three \\\n    -x\n```\n"
-        "<!-- run: during a run, exit code 9 -->\n```console\n# two\n```\n<!-- shown -->\n```text\na\n…\n```\n"
+        "<!-- run: exit code 9 -->\n```console\n# two\n```\n```text\na\n…\n```\n"
     )
     one, two, three = blocks(tmp_path)
     assert (one.mark.tests, one.mark.reason, one.commands) == ((), "", [Command("", "one")])
     assert (two.mark.tests, two.names) == (("tests/x.py", "tests/y.py"), {"plan", "wait_s"})
     assert two.commands[1] == Command("worker-1", "three -x")
-    assert (three.mark.situation, three.mark.code) == ("during a run", 9)
+    assert (three.mark.is_run, three.mark.code) == (True, 9)
     assert (three.shown, str(three)) == (["a", "…"], "a.md:12")
 
 
@@ -147,30 +156,3 @@ def test_shown_output_is_compared_in_its_order(
     shown: list[str], printed: str, is_same: bool
 ) -> None:
     assert (problems(shown, printed) == []) is is_same
-
-
-@pytest.mark.heavy
-@pytest.mark.parametrize(
-    ("key", "kind"),
-    [
-        ("nodes", "mapping"),
-        ("preflight:skip", "list"),
-        ("canary", "true or false; default true"),
-        ("defaults:profile", "text"),
-    ],
-)
-def test_reference_gives_the_type_of_a_pillar_key(reference: str, key: str, kind: str) -> None:
-    assert f"| `{key}` | {kind} |" in reference
-
-
-@pytest.mark.heavy
-def test_reference_shows_the_example_of_a_state_as_yaml(reference: str) -> None:
-    assert (
-        "```yaml\nAdd worker-1:\n  metalk8s_expand.added:\n    - name: worker-1\n```" in reference
-    )
-    assert "code-block" not in reference
-
-
-@pytest.fixture
-def reference(generated: dict[Path, str]) -> str:
-    return generated[PAGE]

@@ -78,7 +78,7 @@ class Renewal:
     authority_guide: str = ""
     # The node that runs the Salt master.
     master: str = "BOOTSTRAP"
-    # Returns where a documentation file, such as ``docs/security.md``, is installed.
+    # Returns where a documentation file, such as ``docs/restrict-kubeconfig.md``, is installed.
     locate_document: Callable[[str], str] = lambda name: name
 
     def format_hint(self, node: str, purpose: str, path: str) -> Text | None:
@@ -87,7 +87,7 @@ class Renewal:
             guide = self.authority_guide or self.locate_document("docs/standalone.md")
             return f"see {guide}"
         if purpose in _KUBECONFIG_PURPOSES and path not in self.kubeconfigs:
-            return f"see {self.locate_document('docs/security.md')}"
+            return f"see {self.locate_document('docs/restrict-kubeconfig.md')}"
         if self.build_command is None:
             return None
         target = self.master if node == MASTER else node

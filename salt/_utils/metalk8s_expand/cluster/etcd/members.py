@@ -11,7 +11,7 @@ CLIENT_PORT = 2379
 PEER_PORT = 2380
 PKI_DIRECTORY = "/etc/kubernetes/pki/etcd"
 # The page of the documentation that explains how to recover from an alarm.
-ALARM_GUIDE = "docs/etcd.md"
+ALARM_GUIDE = "docs/repair-etcd.md"
 
 # The addresses of all known nodes, by node name. The first entry is the address declared in the
 # pillar, or "" for a node that is not in the pillar. The remaining entries are the addresses that

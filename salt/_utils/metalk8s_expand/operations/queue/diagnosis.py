@@ -50,7 +50,7 @@ def find_queue_problems(opts: Mapping[str, Any], kube: Kube, now: float) -> list
             " now: ",
             build_command("work"),
             "; then schedule that function, with install --reactor or as"
-            f" {locate_document('docs/automate.md')} shows",
+            f" {locate_document('docs/reactor.md')} shows",
         )
         problems.append(message)
     return [to_problem(problem) for problem in problems]

@@ -238,7 +238,7 @@ def _diagnose_server_failure(status: int, reason: str) -> Diagnosis:
     if "database space exceeded" in reason:
         hint = (
             "etcd has reached its quota and accepts no writes; compact and defragment it, then"
-            f" disarm the NOSPACE alarm; see {locate_document('docs/etcd.md')}"
+            f" disarm the NOSPACE alarm; see {locate_document('docs/repair-etcd.md')}"
         )
         return Diagnosis("etcd-out-of-space", hint=hint)
     if status == 429:

@@ -62,7 +62,8 @@ class Repairs:
             return Hint("renew it on the master: ", command)
         return (
             "on the bootstrap node, sign a new client certificate with the cluster's CA as"
-            f" described in {locate_document('docs/security.md')}, and put it in the kubeconfig"
+            f" described in {locate_document('docs/restrict-kubeconfig.md')}, and put it in the"
+            " kubeconfig"
         )
 
     def renew_server_certificate(self) -> Hint:

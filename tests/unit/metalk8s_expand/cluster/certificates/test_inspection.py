@@ -215,7 +215,9 @@ class TestMaster:
                 == "CN=system:node:w-1,O=system:nodes"
             )
             assert find_problems(found, ExpiryThresholds(0, 0)) == []
-            assert "see docs/security.md" in str(find_problems(found, ExpiryThresholds(7, 30))[0])
+            assert "see docs/restrict-kubeconfig.md" in str(
+                find_problems(found, ExpiryThresholds(7, 30))[0]
+            )
 
     def test_certificate_reported_by_node_or_missing_is_skipped(self, host: Host) -> None:
         assert (

@@ -385,7 +385,7 @@ def test_change_never_goes_to_another_cluster(member: Any, client: Any, code: in
 
 
 def test_alarm_points_to_the_installed_guide(member: Any, client: Any, tmp_path: Path) -> None:
-    guide = tmp_path / "1.0.0-0123456789ab/docs/etcd.md"
+    guide = tmp_path / "1.0.0-0123456789ab/docs/repair-etcd.md"
     guide.parent.mkdir(parents=True)
     guide.touch()
     server = member("m1")

@@ -172,7 +172,7 @@ def test_alarm_blocks_every_change_and_is_reported_once() -> None:
     learner = member(9, name="new", learner=True)
     [problem] = quorum.find_alarm_problems(members)
     assert str(problem).startswith("etcd has the alarm NOSPACE of member m2 (2): ")
-    assert str(problem).endswith("then disarm the alarm; the commands are in docs/etcd.md")
+    assert str(problem).endswith("then disarm the alarm; the commands are in docs/repair-etcd.md")
     for refused in (
         quorum.find_add_problems(members, *NEW),
         quorum.find_promote_problems([*members, learner], 9),
