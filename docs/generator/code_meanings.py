@@ -241,7 +241,7 @@ MEANINGS = {
     "invalid-field": "This problem concerns one key of the declaration, or one argument.",
     "invalid-host-response": "A script on the host returned a result of an unexpected form.",
     "invalid-input": "The declaration or an argument is invalid.",
-    "invalid-master-config": "`metalk8s_expand` in the master's configuration is not a mapping.",
+    "invalid-master-config": "The master option `metalk8s_expand` or `ssh_options` is malformed.",
     "invalid-ssh-annotations": "The Node's SSH annotations are invalid.",
     "invalid-target": "The roster cannot match this salt-ssh target.",
     "ipv6-unsupported": "An address or a network is IPv6, but MetalK8s deploys only IPv4 clusters.",

@@ -29,6 +29,8 @@ metalk8s_expand:
   keep_reports: {DEFAULT_MAX_STORED_REPORTS}
 # The SSH host keys of nodes that declare none. Default: known_hosts in the pillar's key_directory.
 known_hosts_file: /etc/salt/known_hosts
+# OpenSSH options for all nodes, such as a jump host. Quote a value that has spaces.
+ssh_options: [Compression=yes]
 ```
 
 To use a kubeconfig with fewer permissions, follow [its guide](restrict-kubeconfig.md).

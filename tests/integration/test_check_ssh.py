@@ -277,10 +277,11 @@ def test_host_behind_jump_host_passes(server: Server) -> None:
         check_ssh(SshClient(), [server.target(options=proxy_options)], TIMEOUT)["w-1"],
         dict,
     )
-    broken_options = (*trusting(server.known_hosts), "ProxyCommand=/bin/false")
+    broken_options = (*trusting(server.known_hosts), "ProxyCommand=/bin/false hunter2")
     error = refused(server.target(options=broken_options))
     assert error.cause == "ssh-failed"
     assert "ProxyCommand /bin/false" in error.message
+    assert "hunter2" not in str(error.as_dict())
     assert "remove it from the master's ssh configuration" in str(error.hint)
 
 

@@ -36,7 +36,7 @@ from tests.lab.imitation import (
 from tests.lab.snapshots import new_cluster, snapshot
 
 CLUSTER = Imitation("134-guides", 6, METALK8S_134.settings)
-JUMP_HOST = "worker-1"
+JUMP_HOST = "worker-3"
 
 
 def follow(*pages):

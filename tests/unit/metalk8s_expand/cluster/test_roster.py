@@ -229,8 +229,6 @@ def test_options_of_the_master(kube: FakeKube, caplog: pytest.LogCaptureFixture)
     [
         ['ProxyCommand="ssh -W %h:%p jump"'],
         ["'ProxyCommand=ssh -W %h:%p jump'"],
-        ["ProxyCommand=ssh -W %h:%p jump"],
-        'ProxyCommand="ssh -W %h:%p jump"',
     ],
 )
 def test_ssh_options_of_the_master_follow_ours(configured):
@@ -245,7 +243,10 @@ def test_ssh_options_of_the_master_follow_ours(configured):
     assert given_to_ssh[-1] == "ProxyCommand=ssh -W %h:%p jump"
 
 
-@pytest.mark.parametrize("configured", [['ProxyCommand="ssh'], [{"ProxyJump": "jump"}], 22])
+@pytest.mark.parametrize(
+    "configured",
+    [['ProxyCommand="ssh'], ["ProxyCommand=ssh jump"], [{"ProxyJump": "jump"}], "ProxyJump=jump"],
+)
 def test_malformed_ssh_options_are_rejected(configured):
     with pytest.raises(SettingsError) as raised:
         roster.build_settings({**OPTS, "ssh_options": configured}, DECLARED)

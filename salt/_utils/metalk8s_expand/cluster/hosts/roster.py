@@ -13,6 +13,7 @@ import logging
 import os
 import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -224,15 +225,18 @@ def build_settings(opts: Mapping[str, Any], declared: Settings) -> RosterSetting
 def read_ssh_options(opts: Mapping[str, Any]) -> tuple[str, ...]:
     """Return the master's ``ssh_options``, without the quotes that salt-ssh would remove."""
     options = opts.get("ssh_options") or []
-    try:
-        return tuple(map(unquote_option, options if isinstance(options, list) else [options]))
-    except (TypeError, ValueError) as error:
-        raise SettingsError(
-            "ssh_options in the master's configuration is not a list of OpenSSH options with"
-            " matching quotes, so nothing was changed",
-            code="invalid-master-config",
-            hint=Hint("find the file: ", Command("grep -r ^ssh_options /etc/salt/master*")),
-        ) from error
+    if isinstance(options, list) and all(isinstance(option, str) for option in options):
+        with suppress(ValueError):
+            return tuple(map(unquote_option, options))
+    raise SettingsError(
+        "ssh_options in the master's configuration is not a list of options that salt-ssh can"
+        " pass on, so nothing was changed",
+        code="invalid-master-config",
+        hint=Hint(
+            'write each one as - NAME="VALUE"; find the file: ',
+            Command("grep -r ^ssh_options /etc/salt/master*"),
+        ),
+    )
 
 
 def locate_pre_flight_script(opts: Mapping[str, Any]) -> str:
@@ -258,16 +262,16 @@ def build_entry(name: str, ssh: SshSpec, shared: RosterSettings) -> RosterEntry:
     cache, for OpenSSH to read. With this entry, SSH always rejects a changed host key, and rejects
     an unknown one unless the pillar's host key policy accepts new keys.
     """
+    # OpenSSH uses the first value of an option, so the master's cannot override ours.
+    options = [*_build_host_key_options(name, ssh, shared), *shared.ssh_options]
     entry: RosterEntry = {
         "host": ssh.host,
         "port": ssh.port,
         "user": ssh.user,
         "priv": ssh.key_path,
         "sudo": ssh.sudo,
-        # OpenSSH uses the first value of an option, so the master's cannot weaken these.
-        "ssh_options": _build_host_key_options(name, ssh, shared),
+        "ssh_options": list(map(shlex.quote, options)),
     }
-    entry["ssh_options"] += map(shlex.quote, shared.ssh_options)
     if shared.minion_options:
         entry["minion_opts"] = dict(shared.minion_options)
     if shared.pre_flight:
@@ -282,7 +286,7 @@ def store_entry(opts: Mapping[str, Any], declared: Settings, node: NodeSpec, tar
     entry = build_entry(node.name, node.ssh, build_settings(opts, declared))
     entry["thin_dir"] = THIN_DIRECTORY
     # sshd's banner would hide the output of a failed command.
-    entry["ssh_options"].append("LogLevel=ERROR")
+    entry["ssh_options"].insert(0, "LogLevel=ERROR")
     path = _locate_entry(opts, target)
     cache.store_file(str(path.parent), path.name, json.dumps(entry))
 

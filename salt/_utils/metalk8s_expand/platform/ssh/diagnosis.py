@@ -42,7 +42,8 @@ def describe_proxy(config: Mapping[str, str]) -> str:
     for option, label in (("proxyjump", "ProxyJump"), ("proxycommand", "ProxyCommand")):
         value = config.get(option, "none")
         if value != "none":
-            return f"{label} {value}"
+            # The arguments of a ProxyCommand may contain credentials.
+            return f"{label} {value.partition(' ')[0]}"
     return ""
 
 

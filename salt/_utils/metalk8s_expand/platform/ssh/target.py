@@ -20,11 +20,10 @@ SALT_SSH_OPTIONS = (
 )
 
 
-def unquote_option(option: object) -> str:
-    """Return an OpenSSH option of Salt's, which salt-ssh parses like the words of a shell."""
-    if not isinstance(option, str):
-        raise TypeError("an OpenSSH option is not a string")
-    return " ".join(shlex.split(option))
+def unquote_option(option: str) -> str:
+    """Parse an OpenSSH option as salt-ssh does. Raise ValueError unless it is one shell word."""
+    [word] = shlex.split(option)
+    return word
 
 
 @dataclass(frozen=True)
