@@ -302,6 +302,7 @@ MEANINGS = {
     "logs-unavailable": "The node's logs could be read through neither Salt nor SSH.",
     "machine-id-duplicate": "Another host or Node has the same machine ID.",
     "machine-id-missing": "The host has no machine ID.",
+    "master-option-ignored": "A master option is misspelled, or has two different values.",
     "may-join-early": (
         "The reactor or a queued request can add these prepared hosts before you run `expand`."
     ),

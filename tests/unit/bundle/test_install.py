@@ -450,6 +450,15 @@ def test_configuration_that_an_operator_wrote_keeps_its_other_settings(
     assert host.calls == ["status"]
 
 
+def test_flat_options_of_an_operator_are_kept(host: FakeSaltContainer, archive: Path) -> None:
+    options = {"metalk8s_expand:kubeconfig": "/etc/salt/restricted", "metalk8s_expand:context": "c"}
+    host.write(CONFIGURATION, yaml.safe_dump(options))
+
+    assert run(archive, host, "--overwrite") == 0
+
+    assert yaml.safe_load(host.path(SETTINGS).read_text()) == options
+
+
 def test_second_replaced_configuration_adds_to_kept_settings(
     host: FakeSaltContainer, archive: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

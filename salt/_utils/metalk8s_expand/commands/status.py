@@ -61,6 +61,7 @@ from metalk8s_expand.platform.problems import (
     serialize_texts,
     to_problem,
 )
+from metalk8s_expand.platform.salt.master import find_ignored_options
 from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY, read_master_pillar
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION
 from metalk8s_expand.runs import unfinished_removals
@@ -183,7 +184,7 @@ def _read_configuration(
     if version:
         cluster_values = cluster_values.with_value(VERSION, version)
 
-    problems = list(cluster_values.problems)
+    problems = [*cluster_values.problems, *find_ignored_options(ctx.opts)]
     problems += [to_problem(Hint(field)) for field in find_contradictions(declared, cluster_values)]
     problems += unverified_hosts.find_warnings(ctx.opts, declared, declared.nodes.values())
     vulnerability = supported.describe_vulnerability()

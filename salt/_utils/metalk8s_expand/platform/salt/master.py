@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.parsing.suggestions import suggest
+from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.salt_calls.master import read_master_id
 from metalk8s_expand.platform.sanitize import sanitize
 
 MASTER_SUFFIX = "_master"
+OPTION_PREFIX = "metalk8s_expand:"
+OPTIONS = ("kubeconfig", "context", "keep_reports")
+_LAB_OPTIONS = ("artifacts", "probe_sources")
+# The installer sets metalk8s_expand_tree.
+_LOOKS_LIKE_OPTION = re.compile(r"(?i)metalk8s[-_.]?expand(?!_tree$)")
 
 
 def read_master_key(opts: Mapping[str, Any]) -> str:
@@ -55,7 +63,10 @@ def get_master_node(opts: Mapping[str, Any]) -> str:
 
 
 def read_extension_options(opts: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the ``metalk8s_expand`` master option. Raises SettingsError if it is not a mapping."""
+    """Return the options below ``metalk8s_expand``. Raises SettingsError if that is not a mapping.
+
+    An option may also be the top-level key ``metalk8s_expand:NAME``. The nested key overrides it.
+    """
     options = opts.get("metalk8s_expand") or {}
     if not isinstance(options, Mapping):
         raise SettingsError(
@@ -68,4 +79,21 @@ def read_extension_options(opts: Mapping[str, Any]) -> Mapping[str, Any]:
                 Command("grep -r ^metalk8s_expand /etc/salt/master*"),
             ),
         )
-    return options
+    flat = {name: opts[OPTION_PREFIX + name] for name in OPTIONS if OPTION_PREFIX + name in opts}
+    return {**flat, **options}
+
+
+def find_ignored_options(opts: Mapping[str, Any]) -> list[Problem]:
+    """Return a warning for each master option that looks like ours, but has no effect."""
+    options = read_extension_options(opts)
+    known = [OPTION_PREFIX + name for name in OPTIONS]
+    keys = [f"{OPTION_PREFIX}{name}" for name in options if name not in _LAB_OPTIONS]
+    keys += [key for key in opts if key != "metalk8s_expand" and _LOOKS_LIKE_OPTION.match(str(key))]
+    reasons = {key: suggest(key, known) for key in keys if key not in known}
+    for key, name in zip(known, OPTIONS, strict=True):
+        if key in opts and opts[key] != options[name]:
+            reasons[key] = f"{name} below metalk8s_expand takes precedence; delete one of them"
+    return [
+        Problem("master-option-ignored", f"the master option {sanitize(key)} is ignored: {reason}")
+        for key, reason in reasons.items()
+    ]

@@ -490,3 +490,13 @@ def test_options_of_the_master_without_keys_are_refused(
     runner = make_runner(connect=ClusterContext.from_opts, metalk8s_expand=options)
     with pytest.raises(SettingsError, match=r"master's configuration is .*keep_reports"):
         runner.expand()
+
+
+def test_plan_and_status_warn_about_a_misspelled_master_option(make_runner: MakeRunner) -> None:
+    runner = make_runner(metalk8s_expand={"kubeconfg": "/etc/salt/restricted"})
+
+    for warnings in (
+        runner.plan()["warning_details"],
+        runner.status()["configuration"]["problem_details"],
+    ):
+        assert "master-option-ignored" in [warning["code"] for warning in warnings]

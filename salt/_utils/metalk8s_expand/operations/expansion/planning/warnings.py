@@ -16,6 +16,7 @@ from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.platform.salt import capacity
+from metalk8s_expand.platform.salt.master import find_ignored_options
 from metalk8s_expand.runs.reports import current_notes
 from metalk8s_expand.runs.steps import StepName
 
@@ -31,6 +32,7 @@ def find_warnings(
     warnings += _describe_disruptions(plan)
     warnings += unverified_hosts.find_warnings(cluster.opts, settings, plan.hosts_to_check)
     warnings += plan.warnings
+    warnings += find_ignored_options(cluster.opts)
     if not settings.nodes:
         warnings.append(describe_empty_declaration(cluster.opts))
     if plan.capacity_warning:
