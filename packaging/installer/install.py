@@ -1,6 +1,17 @@
 """Install or upgrade the extension, or complete an interrupted installation."""
 
-from . import command, config_file, paths, pillar, readiness, requirements, restart, sync, tree
+from . import (
+    command,
+    config_file,
+    paths,
+    pillar,
+    readiness,
+    requirements,
+    restart,
+    restore,
+    sync,
+    tree,
+)
 from .activity import check_master_idle
 from .archive import Archive, read_archive
 from .backups import back_up_file
@@ -30,6 +41,8 @@ def install(host: Host, options: Options, archive_directory: str) -> ExitCode:
     master = read_master(host, archive.supports_salt_3002())
     requirements.check_no_other_installation(host, master, record)
     config_file.check_file_roots(master)
+    is_restored = restore.is_restored(host, record)
+    restore.check_reactor(options, is_restored)
 
     plan = build_plan(host, options, archive, master, record, container_id)
     if plan.needs_config_write or plan.reactor_setup:
@@ -48,16 +61,28 @@ def install(host: Host, options: Options, archive_directory: str) -> ExitCode:
         if plan.needs_master_restart:
             check_master_idle(host)
         # That was the last check. Up to here, nothing has been changed.
+        if is_restored:
+            host.write_file(paths.RESTORE_MARKER, b"")
         _apply_plan(host, options, archive, master, record, plan)
 
     if options.dry_run:
+        if is_restored:
+            print_info(restore.describe(archive))
         return ExitCode.SUCCESS
     readiness.wait_for_ready_pod(host, options.restart_timeout_s)
     exit_code = report_status(host, master)
-    declaration = f"{pillar.find_pillar_directory(host)}/{pillar.DECLARATION_FILE}"
-    if exit_code == ExitCode.SUCCESS and host.read_text(declaration) == pillar.EMPTY_DECLARATION:
-        print_info(f"\nNext, declare the nodes to add in {declaration}")
+    _print_next_step(host, archive, exit_code, is_restored)
     return exit_code
+
+
+def _print_next_step(host: Host, archive: Archive, exit_code: ExitCode, is_restored: bool) -> None:
+    declaration = f"{pillar.find_pillar_directory(host)}/{pillar.DECLARATION_FILE}"
+    if is_restored:
+        print_info(restore.describe(archive))
+        if exit_code == ExitCode.SUCCESS:
+            host.remove_file(paths.RESTORE_MARKER)
+    elif exit_code == ExitCode.SUCCESS and host.read_text(declaration) == pillar.EMPTY_DECLARATION:
+        print_info(f"\nNext, declare the nodes to add in {declaration}")
 
 
 def _apply_plan(

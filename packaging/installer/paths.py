@@ -18,6 +18,9 @@ PREVIEW_DIR = SALT_DIR + "/.metalk8s-expand-preview"
 # installed in the former, because a cache may be cleared.
 INSTALL_DIR = SALT_DIR + "/metalk8s-expand"
 RECORD_FILE = INSTALL_DIR + "/installed.json"
+# Exists from the first installation on a restored host until one succeeds, so that the warning
+# about the restore is not lost with an interrupted run.
+RESTORE_MARKER = INSTALL_DIR + "/restored"
 BACKUP_DIR = INSTALL_DIR + "/saved"
 # A directory has this name while it is being built or deleted, so that it appears at or disappears
 # from its real path atomically.

@@ -99,7 +99,7 @@ def _remove_files(host: Host, record: Record) -> None:
     modified_pillar_files = pillar.list_modified_pillar_files(host)
     if not modified_pillar_files:
         pillar.remove_pillar(host)
-    host.remove_file(paths.RECORD_FILE)
+    host.remove_files([paths.RESTORE_MARKER, paths.RECORD_FILE])
     host.remove_directory_if_empty(paths.INSTALL_DIR)
 
     print_info("metalk8s-expand is uninstalled")

@@ -1074,3 +1074,70 @@ class TestReactor:
         before = snapshot(host)
 
         assert (run(archive, host, "--reactor"), snapshot(host)) == (5, before)
+
+
+class TestRestore:
+    """MetalK8s's restore brings back /etc/metalk8s, and nothing else of an installation."""
+
+    PLAN = "metalk8s-expand plan"
+
+    @pytest.fixture
+    def restored(self, host):
+        """Every release since the move of the declaration leaves these files in the backup."""
+        host.write(f"{PILLAR}/top.sls", TOP)
+        host.write(DECLARATION, NODES)
+        return host
+
+    @pytest.mark.parametrize("master", ["boot_", "lost_"])
+    def test_output_ends_with_plan_until_installation_succeeds(
+        self, restored, archive, capsys, master
+    ):
+        restored.write(f"{PILLAR}/top.sls", TOP.replace("boot_", master))
+        before = snapshot(restored)
+
+        assert (run(archive, restored, "--check"), snapshot(restored)) == (0, before)
+        assert capsys.readouterr().out.rstrip().endswith(self.PLAN)
+        assert run(archive, restored) == 0
+        assert capsys.readouterr().out.rstrip().endswith(self.PLAN)
+        assert run(archive, restored) == 0
+        assert self.PLAN not in capsys.readouterr().out
+
+    def test_reactor_needs_a_second_run(self, restored, archive):
+        before = snapshot(restored)
+
+        assert (run(archive, restored, "--reactor"), snapshot(restored)) == (5, before)
+        assert run(archive, restored) == 0
+        assert "reactor" not in restored.started_with
+        assert run(archive, restored, "--reactor") == 0
+        assert "reactor" in restored.started_with
+
+    @pytest.mark.parametrize("step", ["restart.restart_master", "report_status"])
+    def test_interrupted_installation_keeps_the_warning(self, restored, archive, capsys, step):
+        with mock.patch(f"installer.install.{step}", side_effect=Killed), pytest.raises(Killed):
+            run(archive, restored)
+
+        assert run(archive, restored, "--reactor") == 5
+        assert run(archive, restored) == 0
+        assert capsys.readouterr().out.rstrip().endswith(self.PLAN)
+
+    def test_uninstall_removes_the_marker(self, restored, archive):
+        with mock.patch("installer.install.report_status", return_value=1):
+            assert run(archive, restored) == 1
+
+        assert run(archive, restored, "--uninstall") == 0
+        assert os.listdir(restored.path(BASE)) == ["pillar"]
+
+    @pytest.mark.parametrize("history", ["declared", "legacy", "uninstalled", "record lost"])
+    def test_other_histories_are_no_restore(self, host, archive, capsys, history):
+        if history == "legacy":
+            write_legacy_pillar(host)
+        else:
+            host.write(DECLARATION, NODES)
+        if history == "uninstalled":
+            assert run(archive, host) == run(archive, host, "--uninstall") == 0
+        if history == "record lost":
+            assert run(archive, host) == 0
+            host.path(f"{BASE}/installed.json").unlink()
+
+        assert run(archive, host) == 0
+        assert self.PLAN not in capsys.readouterr().out
