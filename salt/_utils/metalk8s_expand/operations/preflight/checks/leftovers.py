@@ -92,7 +92,9 @@ def check_leftovers(host: CheckContext) -> CheckFailure | None:
     # If this master knows the minion's key, the key is from a failed attempt to add this node.
     minion_key = host.facts.get("minion_key")
     known_key = host.cluster.keys.get(host.name)
-    if host.preparation or (minion_key and compute_fingerprint(str(minion_key)) == known_key):
+    is_known = minion_key and compute_fingerprint(str(minion_key)) == known_key
+    has_other_master = host.identify_as(host.name) is Identity.OTHER_CLUSTER
+    if host.preparation or (is_known and not has_other_master):
         paths = [path for path in paths if path != MINION_KEY]
     if not paths:
         return None
@@ -122,6 +124,14 @@ def check_leftovers(host: CheckContext) -> CheckFailure | None:
     elif minion_id != host.name and is_our_node and not host.node.arguments:
         renaming = build_command("replace_node", minion_id, new=host.name)
         hint = Hint(hint, "; if it is a node of this cluster that you have renamed: ", renaming)
+    elif minion_id == host.name and has_other_master and paths == [MINION_KEY]:
+        # MetalK8s's restore does this to the hosts that have a Node, but not to prepared ones.
+        hint = Hint(
+            "its minion trusts another Salt master; if that was this cluster's, before the"
+            " bootstrap node was restored, run as root on the host: ",
+            Command("systemctl stop salt-minion && rm /etc/salt/pki/minion/minion_master.pub"),
+            "; otherwise correct the node's address, or reinstall the host",
+        )
     return CheckFailure(", ".join(descriptions), "none", hint, code="leftovers-files")
 
 

@@ -11,6 +11,7 @@ from metalk8s_expand.cluster.nodes.preparation import Preparation
 from metalk8s_expand.deployments.metalk8s.host_profile import PROFILE
 from metalk8s_expand.operations.preflight.checks.leftovers import MINION_KEY
 from metalk8s_expand.operations.preflight.facts_request import build_request
+from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from tests.unit.metalk8s_expand.operations.preflight.checks import hosts
 
 PREPARATION = Preparation("2.0", hosts.node().roles, hosts.ADDRESS, is_complete=True)
@@ -93,3 +94,18 @@ def test_reinstalled_host_does_not_pass_as_prepared():
     cluster = replace(hosts.METALK8S, keys={hosts.NAME: "aa:bb"})
     [finding] = run_checks(cluster, {"minion_id": None, "leftovers": []})
     assert finding.code == "stale-node-name-taken"
+
+
+@both_deployments
+@pytest.mark.parametrize("keys", [{}, {hosts.NAME: compute_fingerprint(hosts.MINION_KEY)}])
+def test_host_that_trusts_the_lost_master_must_forget_it(cluster, keys):
+    """MetalK8s's restore accepts every pending key, but reconfigures only hosts with a Node."""
+    cluster = replace(cluster, keys=keys, master_key="of:the:new:master")
+    facts = {**INSTALLED, "minion_key": hosts.MINION_KEY, "master_key": hosts.MASTER_KEY}
+
+    findings = hosts.run_checks(hosts.host(facts, cluster=cluster))
+
+    [finding] = [each for each in findings if each.code == "leftovers-files"]
+    assert finding.severity == hosts.E
+    assert "minion_master.pub" in finding.as_dict()["commands"][0]
+    assert hosts.run_checks(hosts.host({**facts, "master_key": None}, cluster=cluster)) == []
