@@ -51,7 +51,7 @@ MEANINGS = {
     ),
     "artifact-unpack-failed": "The host could not unpack an archive of the standalone deployment.",
     "bootstrap-backup": (
-        "Take a backup, because the new masters have no copy of MetalK8s's last one."
+        "Take a backup: new masters have no copy of the last one, or it may declare a removed node."
     ),
     "bootstrap-node-missing": (
         "No Node has the bootstrap role, so the standalone deployment has no CA."

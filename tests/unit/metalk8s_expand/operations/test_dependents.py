@@ -7,7 +7,7 @@ from metalk8s_expand.deployments.metalk8s import dependents
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
 from tests.manifests import DISKS_PATH, discovered_disk
-from tests.simulation.cluster import SPARE_ADDRESS, Cluster
+from tests.simulation.cluster import METALK8S, SPARE_ADDRESS, STANDALONE, Cluster
 
 pytestmark = pytest.mark.heavy
 
@@ -46,9 +46,24 @@ def test_removal_names_what_depends_on_the_node(site):
 
     assert codes <= list_warnings(site.remove("infra-1", volumes=True, dry_run=True))
     assert not codes & list_warnings(site.remove("w-1", dry_run=True))
-    assert list_follow_up(site.remove("infra-1", volumes=True)).keys() == codes - {
-        "virtual-ips-move"
+    assert list_follow_up(site.remove("infra-1", volumes=True)).keys() == {
+        "volumes-orphaned",
+        "registry-copy-lost",
+        "bootstrap-backup",
     }
+
+
+@pytest.mark.parametrize("deployment", [METALK8S, STANDALONE])
+def test_one_backup_is_advised_after_a_removal_on_metalk8s(
+    tmp_path, child_processes, simulation, deployment
+):
+    cluster = Cluster(tmp_path, deployment)
+    cluster.add("w-1", "w-2")
+
+    tasks = cluster.remove("w-1,w-2")["follow_up"]
+
+    expected = [("bootstrap-backup", ["w-1", "w-2"])] if cluster.is_metalk8s else []
+    assert [(task["code"], task["nodes"]) for task in tasks] == expected
 
 
 def test_only_the_disks_of_departing_nodes_are_listed(site):

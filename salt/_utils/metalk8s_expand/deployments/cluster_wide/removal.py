@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments import detection
 from metalk8s_expand.deployments.interface.departure import AddOnInventory, DepartingNode, Outcome
-from metalk8s_expand.deployments.metalk8s import dependents, references, registry
+from metalk8s_expand.deployments.metalk8s import dependents, follow_up, references, registry
 from metalk8s_expand.deployments.metalk8s.host_profile import HOST_FILES
 from metalk8s_expand.deployments.metalk8s.references import plan_list_updates, update_node_lists
 from metalk8s_expand.deployments.metalk8s.registry import leave_registry
@@ -38,9 +38,13 @@ def inspect_add_ons(
     sourced = cluster.version(remaining_nodes)
     version = sourced.items[0] if sourced else "VERSION"
     unlisted = found.warn_about_unlisted()
-    if unlisted and not detection.is_metalk8s(cluster, version):
+    backup = []
+    if not detection.is_metalk8s(cluster, version):
         # RBAC also forbids resources that do not exist.
         unlisted = []
+    elif outcome is Outcome.REMOVED:
+        reason = "restoring an older backup undoes your changes to the declaration, so finish them"
+        backup.append(follow_up.advise_backup(f"{reason} first", version))
     # Archives may outlast the role's label, so they are listed for any node.
     all_archives = registry.list_archives(cluster.kube)
     ingress_warnings = references.find_ingress_address_warnings(cluster, nodes)
@@ -51,7 +55,7 @@ def inspect_add_ons(
         warnings = found.warn(node, outcome, format_saltenv(version))
         inventories[node.name] = AddOnInventory(
             volumes=dependents.describe_volumes(node.name, volumes, outcome),
-            follow_up=tuple(warning for warning in warnings if warning.commands),
+            follow_up=(*(warning for warning in warnings if warning.commands), *backup),
             archives=tuple(archives or ()),
             warnings=(
                 *ingress_warnings.get(node.name, ()),

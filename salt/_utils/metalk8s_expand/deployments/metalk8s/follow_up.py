@@ -14,6 +14,7 @@ from metalk8s_expand.deployments.metalk8s import dependents
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs.reports.schema import FollowUpData, build_follow_up
 
@@ -101,17 +102,22 @@ def _build_volume_check(nodes: Sequence[NodeSpec]) -> FollowUpData:
     return build_follow_up(dependents.UNKNOWN_CODE, [node.name for node in nodes], message)
 
 
+def advise_backup(reason: str, version: str) -> Problem:
+    command = Command(f"{ISO_MOUNT_POINT.format(version=version)}/backup.sh")
+    advice = "to create a backup and copy it to all masters, run on the bootstrap node: "
+    return Problem(BACKUP_CODE, Hint(f"{reason}; {advice}", command))
+
+
 def _build_backup_task(cluster: ClusterContext, masters: Sequence[NodeSpec]) -> FollowUpData:
-    message = Hint(
-        "a new master has no backup to restore the bootstrap node from until the next daily one;"
-        " to create one and copy it to all masters, run on the bootstrap node: ",
-        Command(f"{_locate_iso(cluster, masters[0])}/backup.sh"),
+    task = advise_backup(
+        "a new master has no backup to restore the bootstrap node from until the next daily one",
+        _read_version(cluster, masters[0]),
     )
-    return build_follow_up(BACKUP_CODE, [node.name for node in masters], message)
+    return build_follow_up(task.code, [node.name for node in masters], task.message)
 
 
 def _build_volumes_task(cluster: ClusterContext, nodes: Sequence[NodeSpec]) -> FollowUpData:
-    examples = f"{_locate_iso(cluster, nodes[0])}/examples"
+    examples = f"{ISO_MOUNT_POINT.format(version=_read_version(cluster, nodes[0]))}/examples"
     message = (
         "Prometheus, Alertmanager and Loki can only run on an infra node that has Volumes for them;"
         " to create those, follow 'Provision Storage for Services' in the MetalK8s documentation;"
@@ -121,7 +127,7 @@ def _build_volumes_task(cluster: ClusterContext, nodes: Sequence[NodeSpec]) -> F
     return build_follow_up(VOLUMES_CODE, [node.name for node in nodes], message)
 
 
-def _locate_iso(cluster: ClusterContext, node: NodeSpec) -> str:
-    """Return the mount point of the cluster's version, which MetalK8s's daily backup uses too."""
+def _read_version(cluster: ClusterContext, node: NodeSpec) -> str:
+    """Return the cluster's version, whose ISO MetalK8s's daily backup uses too."""
     version = cluster.version()
-    return ISO_MOUNT_POINT.format(version=version.items[0] if version else node.version)
+    return version.items[0] if version else node.version

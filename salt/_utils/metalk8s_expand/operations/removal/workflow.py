@@ -28,6 +28,7 @@ from metalk8s_expand.operations.removal.request import RemovalRequest
 from metalk8s_expand.operations.removal.scheduler import schedule
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import raise_if_error
+from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.runs import approvals, orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.record import REMOVAL_STARTED
@@ -128,12 +129,14 @@ def execute_removal(planned: PlannedRemoval) -> OperationResult:
     with batch.require("the deletion of the queued requests"):
         _forget_nodes(batch.run, plan.request, removed)
 
+    tasks: dict[Problem, list[str]] = {}
+    for node in removed:
+        for task in node.inventory.add_ons.follow_up:
+            tasks.setdefault(task, []).append(node.name)
     details: ReportDetails = {
         "plan": plan.as_dict(),
         "follow_up": [
-            build_follow_up(task.code, [node.name], task.message)
-            for node in removed
-            for task in node.inventory.add_ons.follow_up
+            build_follow_up(task.code, names, task.message) for task, names in tasks.items()
         ],
         "blocked_pods": [pod.as_dict() for removal in removals for pod in removal.blocked_pods],
     }
