@@ -102,7 +102,7 @@ def find_leftovers(result: Any) -> Any:
 
 @changes(installed)
 def test_guide_leads_to_a_healthy_cluster_without_the_removed_node(reader: book.Reader) -> None:
-    install, plan, declare, expand_and_health = (
+    install, plan, declare, expand = (
         block for block in blocks() if block.page == "restore-bootstrap.md"
     )
     change_cluster_after_backup()
@@ -118,7 +118,8 @@ def test_guide_leads_to_a_healthy_cluster_without_the_removed_node(reader: book.
     code, result, _ = runner("preflight", PREPARED)
     assert code != 0
     on(PREPARED, "sh", "-ec", find_leftovers(result)["commands"][0])
-    reader.follow(expand_and_health)
+    # This block also runs health.
+    reader.follow(expand)
 
     assert [request["node"] for request in runner("status")[1]["queue"]] == [REMOVED]
     assert run_successfully("work")["queue"] == []
