@@ -51,7 +51,7 @@ MEANINGS = {
     ),
     "artifact-unpack-failed": "The host could not unpack an archive of the standalone deployment.",
     "bootstrap-backup": (
-        "Take a backup, because the new masters have no copy of MetalK8s's last one."
+        "Take a backup: new masters have no copy of the last one, or it may declare a removed node."
     ),
     "bootstrap-node-missing": (
         "No Node has the bootstrap role, so the standalone deployment has no CA."
@@ -305,6 +305,7 @@ MEANINGS = {
     "logs-unavailable": "The node's logs could be read through neither Salt nor SSH.",
     "machine-id-duplicate": "Another host or Node has the same machine ID.",
     "machine-id-missing": "The host has no machine ID.",
+    "master-option-ignored": "A master option is misspelled, or has two different values.",
     "may-join-early": (
         "The reactor or a queued request can add these prepared hosts before you run `expand`."
     ),
