@@ -169,12 +169,6 @@ class Guide:
         self.remaining.pop(0)
 
 
-def reader() -> Iterator[Reader]:
-    """Yield a reader, and close its shells afterwards."""
-    with ExitStack() as shells:
-        yield Reader(shells)
-
-
 @contextmanager
 def open_guide(page: str) -> Iterator[Guide]:
     """Yield a guide, so that a test can do what its prose asks for. Then follow the rest of it."""

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from tests.documented import blocks
 from tests.lab import archive, book, master_faults
 from tests.lab.clusters import runs_on
 from tests.lab.hosts import (
@@ -29,8 +28,6 @@ from tests.lab.snapshots import changes
 from tests.lab.test_node_changes import ADDRESSES, write_declaration
 
 pytestmark = [pytest.mark.full, runs_on(METALK8S_134)]
-
-read = pytest.fixture(name="reader")(book.reader)
 
 KEPT, REMOVED, PREPARED = "worker-1", "worker-2", "infra-1"
 AT_BACKUP = {
@@ -101,25 +98,18 @@ def find_leftovers(result: Any) -> Any:
 
 
 @changes(installed)
-def test_guide_leads_to_a_healthy_cluster_without_the_removed_node(reader: book.Reader) -> None:
-    install, plan, declare, expand = (
-        block for block in blocks() if block.page == "restore-bootstrap.md"
-    )
+def test_guide_leads_to_a_healthy_cluster_without_the_removed_node() -> None:
     change_cluster_after_backup()
     restore_bootstrap_node()
-
     archive.install("--reactor", code=5)
-    reader.follow(install)
-    assert read_kubeconfig_path() != RESTRICTED
-    reader.follow(plan)
-    reader.follow(declare)
-    write_declaration(AT_LOSS)
 
-    code, result, _ = runner("preflight", PREPARED)
-    assert code != 0
-    on(PREPARED, "sh", "-ec", find_leftovers(result)["commands"][0])
-    # This block also runs health.
-    reader.follow(expand)
+    with book.open_guide("restore-bootstrap.md") as guide:
+        guide.follow(until="metalk8s-expand health")
+        assert read_kubeconfig_path() != RESTRICTED
+        write_declaration(AT_LOSS)
+        code, result, _ = runner("preflight", PREPARED)
+        assert code != 0
+        on(PREPARED, "sh", "-ec", find_leftovers(result)["commands"][0])
 
     assert [request["node"] for request in runner("status")[1]["queue"]] == [REMOVED]
     assert run_successfully("work")["queue"] == []
