@@ -16,12 +16,16 @@ def cluster(tmp_path):
     return situations.create_operator(tmp_path, METALK8S).cluster
 
 
+def render(cluster, command):
+    cluster.opts["__cli"] = "salt-run"
+    text = cluster.run(command)["text"]
+    del cluster.opts["__cli"]
+    return text
+
+
 def approve(cluster, preview):
     """Return the command that a preview prints."""
-    cluster.opts["__cli"] = "salt-run"
-    text = cluster.run(preview)["text"]
-    del cluster.opts["__cli"]
-    return re.search(rf"To apply it:\s+({PREFIX}.*)", text)[1]
+    return re.search(rf"To apply it:\s+({PREFIX}.*)", render(cluster, preview))[1]
 
 
 def interrupt(cluster, command, kind, node, how="kill"):
@@ -57,6 +61,14 @@ def test_interrupted_expansion_is_finished_without_other_declared_nodes(cluster,
     assert len(cluster.deployments_of("w-3")) == 1
     assert cluster.is_removed("cp-3")
     assert_not_approved(cluster, command)
+
+
+def test_status_prints_the_whole_command_of_a_killed_run(cluster):
+    cluster.declare("w-2", "w-3")
+    command = approve(cluster, "plan w-2 max_parallel=1")
+    interrupt(cluster, command, "node created", "w-2")
+
+    assert command in render(cluster, "status")
 
 
 @pytest.mark.parametrize(

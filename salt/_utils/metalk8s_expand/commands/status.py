@@ -164,7 +164,9 @@ def status(
     if declaration_error:
         data["retcode"] = declaration_error.retcode
         data["error"] = declaration_error.as_dict()
-    return ctx.render(lambda _: render_status(data, render_current_run(current_run), verbose), data)
+    command = attempts.find_command(ctx.opts, current_run["run"]) if current_run else None
+    listing = render_current_run(current_run, command)
+    return ctx.render(lambda _: render_status(data, listing, verbose), data)
 
 
 def _read_configuration(

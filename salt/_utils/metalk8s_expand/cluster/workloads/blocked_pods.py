@@ -104,7 +104,9 @@ def explain_rejection(pod: PodObject, status: int | None, message: str) -> Block
         Command("kubectl get validatingwebhookconfigurations,mutatingwebhookconfigurations"),
     )
     hints: dict[Cause, Text] = {
-        Cause.DISRUPTION_BUDGET: Hint("add healthy replicas or relax the budget; ", list_budgets),
+        Cause.DISRUPTION_BUDGET: Hint(
+            "relax the budget, or add replicas unless it requires all of them; ", list_budgets
+        ),
         Cause.OVERLAPPING_BUDGETS: Hint("let only one budget select the Pod; ", list_budgets),
         Cause.WEBHOOK_UNAVAILABLE: Hint("repair the webhook or delete it; ", list_webhooks),
         Cause.ADMISSION_DENIED: "ask the owner of that admission webhook or policy",

@@ -232,8 +232,6 @@ def _update_list(removal: Operation, node_list: NodeList, version: str) -> Hint 
             ". To update it, fix the cause and run: ",
             command,
         )
-    note = f"{node_list.description} no longer lists {format_first_names(stale)}"
-    removal.notes.append(to_problem(note))
     if problems:
         return Hint(f"{sls} failed: ", join_hints(problems), ". To repeat it, run: ", command)
     return None

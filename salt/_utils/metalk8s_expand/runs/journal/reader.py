@@ -13,9 +13,9 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.platform.clock import Clock, Pending, Wait, poll_until
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.errors import DeadlineError, UnreachableError
-from metalk8s_expand.platform.hints import RUNNER_PREFIX
+from metalk8s_expand.platform.hints import RUNNER_PREFIX, Command, Hint
 from metalk8s_expand.platform.kubernetes.client import Kube, LeaseClient
-from metalk8s_expand.platform.problems import MessageList, Problem, label_with_node
+from metalk8s_expand.platform.problems import MessageList, Problem, label_with_node, to_problem
 from metalk8s_expand.runs.journal import record as journal_record
 from metalk8s_expand.runs.journal.record import NAME, NAMESPACE, JournalRecord
 from metalk8s_expand.runs.journal.writer import UPDATE_INTERVAL_S
@@ -115,15 +115,18 @@ def describe_current_run(kube: Kube, leases: LeaseClient, now: float) -> Current
     }
 
 
-def render_current_run(data: Mapping[str, Any] | None) -> MessageList | None:
+def render_current_run(
+    data: Mapping[str, Any] | None, command: str | None = None
+) -> MessageList | None:
     """Format a run's status as a title and a message for each node in progress or failed.
 
     ``data`` is the result of ``describe_current_run``. If it is None, so is the return value.
+    ``command`` resumes the run. The journal only has its function and nodes, without ``plan=``.
     """
     if data is None:
         return None
     run = cast(CurrentRunData, data)
-    state = "is active" if run["alive"] else "was interrupted; the same command resumes it"
+    state = "is active" if run["alive"] else "was interrupted"
     if run["stop"]:
         state += f", asked to stop: {run['stop']}"
     finished = format_count(run["finished"], "node is", "nodes are")
@@ -136,6 +139,9 @@ def render_current_run(data: Mapping[str, Any] | None) -> MessageList | None:
         messages.append(label_with_node("node-in-progress", name, message))
     for name, reason in run["failed"].items():
         messages.append(label_with_node("node-failed", name, f"FAILED: {reason}"))
+    if not run["alive"]:
+        resume = Command(command) if command else "repeat its command"
+        messages.append(to_problem(Hint("to resume it: ", resume)))
     return MessageList(title, messages)
 
 

@@ -6,6 +6,7 @@ name has the attempt's ID, and that of the last run that had finished by then.
 
 from __future__ import annotations
 
+import glob
 import json
 import logging
 from collections.abc import Mapping
@@ -126,6 +127,14 @@ def index_latest(opts: Mapping[str, Any], max_runs: int) -> dict[str, Path]:
 
 def index_all(opts: Mapping[str, Any]) -> dict[str, Path]:
     return _index_ended(_list_files(opts)) | cache.index_reports(opts)
+
+
+def find_command(opts: Mapping[str, Any], run_id: str) -> str | None:
+    """Return the command that repeats a run without a result, with all its options."""
+    reports = (
+        cache.load_report(path) or {} for path in _list_files(opts, run_id=glob.escape(run_id))
+    )
+    return next((report.get("command") for report in reports), None)
 
 
 def _index_ended(paths: list[Path]) -> dict[str, Path]:
