@@ -166,10 +166,16 @@ def drain_unblocked(cluster):
     block_drain()
     assert runner("remove_node", "worker-2", "drain_timeout_s=5")[0] == 7
 
-    follow("unblock-drain.md")
+    with open_guide("unblock-drain.md") as guide:
+        guide.follow(until="patch poddisruptionbudget")
+        assert run_successfully("remove_node", "worker-2", "dry_run=True")["blocked_pods"] == []
+        # The other remedy has to work on its own too.
+        kubectl("uncordon", "worker-2")
+        kubectl("delete", "namespace", "shop")
+        block_drain()
 
     assert_host_is_reset("worker-2")
-    assert get("deployment/web", "--namespace=shop")["status"]["readyReplicas"] >= 1
+    kubectl("--namespace=shop", "rollout", "status", "deployment/web", "--timeout=1m")
     kubectl("delete", "namespace", "shop")
 
 
