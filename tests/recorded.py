@@ -10,6 +10,7 @@ _DIFFERS = (
     (r"\b\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(?:\.\d+)?Z?", "TIME"),
     (r"\[\d\d:\d\d\]", "CLOCK"),
     (r"\b(?:\d+ min )?\d+(?:\.\d+)? s\b", "DURATION"),
+    (r"\b\w+ \(DURATION\)", "LONGEST_STEP"),
     (r"\bSHA256:[\w+/]+|\bAAAA[\w+/=]+", "KEY"),
     (r"-[a-z0-9]{8,10}-[a-z0-9]{5}\b", "-POD"),
     (r"\b\d{20}\b", "JOB"),
@@ -33,7 +34,8 @@ def words(text: str) -> list[str]:
 
     Whitespace is ignored, because column widths and line breaks depend on the varying parts.
     """
-    line = " ".join(text.split())
+    # Only a slow step prints these reminders.
+    line = " ".join(re.sub(r"(?m)^\[.* so far\)$", "", text).split())
     for pattern, word in _DIFFERS:
         line = re.sub(pattern, word, line)
     return line.split()

@@ -2,7 +2,7 @@
 
 The commands of a page whose prompts name the same host run in one shell, so that variables carry
 over. The shell starts in root's home directory. With ``RECORD_MANUAL=DIRECTORY``, the output of each
-snippet is saved there instead of being compared with the page.
+snippet is also saved there, under its page and line.
 """
 
 from __future__ import annotations
@@ -126,9 +126,7 @@ class Reader:
                 f"{block}: {text} ended with {result.code}\n{output}"
             )
         if directory := os.environ.get("RECORD_MANUAL"):
-            name = re.sub(r"[^\w=]+", "-", block.commands[0].text)[:80]
-            Path(directory, f"{block.page}.{name}.txt").write_text(output, encoding="utf-8")
-            return
+            Path(directory, f"{block}.txt").write_text(output, encoding="utf-8")
         differences = problems(block.shown, output)
         assert not differences, "\n".join([f"{block}:", *differences])
 
