@@ -117,7 +117,7 @@ def test_tests_of_blocks_exist_and_name_functions_and_arguments() -> None:
 def test_restore_has_its_steps_in_order() -> None:
     commands_by_step = steps("restore-etcd.md")
     assert {number: len(commands) for number, commands in commands_by_step.items()} == {
-        1: 4, 2: 2, 3: 14, 4: 7, 5: 5, 6: 3,
+        1: 4, 2: 2, 3: 14, 4: 7, 5: 6, 6: 3,
     }  # fmt: skip
     assert {command.where for command in commands_by_step[1] + commands_by_step[2]} == {"node"}
     [restore] = [
