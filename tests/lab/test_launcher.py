@@ -1,4 +1,4 @@
-"""The ``metalk8s-expand`` command on a real bootstrap node. ``test_book.py`` uses it too."""
+"""The ``metalk8s-expand`` command on a real bootstrap node. ``test_guides.py`` uses it too."""
 
 import json
 from concurrent.futures import ThreadPoolExecutor
