@@ -1,9 +1,11 @@
-"""Check what import-linter cannot: plugins, the tree that Salt serves, and standalone scripts."""
+"""Check what import-linter cannot: plugins, the served tree, standalone scripts and names."""
 
 from __future__ import annotations
 
 import ast
+import re
 import sys
+from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -48,6 +50,19 @@ def imports(path: Path) -> Iterator[str]:
             yield node.module or ""
 
 
+def list_type_names(path: Path) -> Iterator[str]:
+    """Yield a module's classes and type aliases. A ``TypeVar`` means nothing outside its module."""
+    module = ast.parse(path.read_text(encoding="utf-8"))
+    yield from (node.name for node in ast.walk(module) if isinstance(node, ast.ClassDef))
+    for statement in module.body:
+        match statement:
+            case ast.Assign(value=ast.Call(ast.Name("TypeVar"))):
+                continue
+            case ast.Assign([ast.Name(name)]) | ast.AnnAssign(ast.Name(name)):
+                if re.match(r"_?[A-Z].*[a-z]", name):
+                    yield name
+
+
 @pytest.mark.parametrize("library", ["salt", "packaging"])
 def test_folder_named_as_a_library_is_no_package(library: str) -> None:
     """With an ``__init__.py``, the folder would hide the installed library."""
@@ -76,3 +91,13 @@ def test_probe_imports_only_the_standard_library(probe: Path) -> None:
         name for name in imports(probe) if name.partition(".")[0] not in sys.stdlib_module_names
     }
     assert third_party == set()
+
+
+def test_no_two_types_of_the_library_share_a_name() -> None:
+    paths_by_name = defaultdict(list)
+    for path in LIBRARY.rglob("*.py"):
+        for name in list_type_names(path):
+            paths_by_name[name].append(str(path.relative_to(LIBRARY)))
+
+    assert {"NodePlan", "Text"} <= paths_by_name.keys()
+    assert {name: paths for name, paths in paths_by_name.items() if len(paths) > 1} == {}

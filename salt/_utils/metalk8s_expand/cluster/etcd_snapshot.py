@@ -5,7 +5,7 @@ from __future__ import annotations
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.snapshots import backup
-from metalk8s_expand.cluster.etcd.snapshots.backup import ProgressCallback, SnapshotReport
+from metalk8s_expand.cluster.etcd.snapshots.backup import SnapshotProgress, SnapshotReport
 from metalk8s_expand.platform.clock import Clock
 
 
@@ -14,7 +14,7 @@ def take_etcd_snapshot(
     settings: Settings,
     run_id: str,
     clock: Clock,
-    progress: ProgressCallback = backup.ignore_progress,
+    progress: SnapshotProgress = backup.ignore_progress,
 ) -> SnapshotReport | None:
     """Save and verify a snapshot of the cluster's etcd, and return its ``SnapshotReport``.
 

@@ -26,7 +26,7 @@ from metalk8s_expand.operations.registration.description import (
     describe_nodes,
     select_names,
 )
-from metalk8s_expand.operations.registration.evictions import NodeUpdate, predict_evictions
+from metalk8s_expand.operations.registration.evictions import PlannedUpdate, predict_evictions
 from metalk8s_expand.platform.errors import ConflictError, raise_if_error
 from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.problems import label_with_node, serialize_details, serialize_texts
@@ -82,7 +82,8 @@ def register(
     warnings = []
     if node_obj is not None:
         drift = find_drift(node, node_obj, observation.owned.get(name, NOTHING_OWNED))
-        warnings = predict_evictions(kube, [NodeUpdate(node, drift)], {name: node_obj}, ctx.clock)
+        updates = [PlannedUpdate(node, drift)]
+        warnings = predict_evictions(kube, updates, {name: node_obj}, ctx.clock)
     changes = node_registration.register(kube, node, test=dry_run, is_proxy_stale=is_proxy_stale)
     result: Result = {"node": name, "changes": changes}
     if node.is_master and prepared_hosts.read(ctx.cluster, observation.nodes, [name]):
@@ -137,7 +138,7 @@ def declare(ctx: CommandContext, nodes: Names = None) -> Result | str:
 
 
 def _describe_observed_nodes(
-    ctx: CommandContext, observation: node_registration.Observation, names: list[str]
+    ctx: CommandContext, observation: node_registration.RegisteredNodes, names: list[str]
 ) -> GeneratedPillar:
     """Generate pillar data for the named Nodes.
 

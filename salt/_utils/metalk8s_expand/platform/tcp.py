@@ -11,24 +11,24 @@ from contextlib import ExitStack
 from typing import cast
 
 # An IP address and a port.
-Endpoint = tuple[str, int]
+TcpAddress = tuple[str, int]
 
 MAX_OPEN_SOCKETS = 500
 
 
-def try_connections(endpoints: Iterable[Endpoint], timeout_s: float) -> dict[Endpoint, int]:
+def try_connections(endpoints: Iterable[TcpAddress], timeout_s: float) -> dict[TcpAddress, int]:
     """Return the error number of each connection, or 0 if it was accepted.
 
     ``timeout_s`` applies to each batch of ``MAX_OPEN_SOCKETS``.
     """
     unique = list(dict.fromkeys(endpoints))
-    results: dict[Endpoint, int] = {}
+    results: dict[TcpAddress, int] = {}
     for start in range(0, len(unique), MAX_OPEN_SOCKETS):
         results |= _try_batch(unique[start : start + MAX_OPEN_SOCKETS], timeout_s)
     return results
 
 
-def _try_batch(endpoints: Sequence[Endpoint], timeout_s: float) -> dict[Endpoint, int]:
+def _try_batch(endpoints: Sequence[TcpAddress], timeout_s: float) -> dict[TcpAddress, int]:
     results = dict.fromkeys(endpoints, errno.ETIMEDOUT)
     deadline = time.monotonic() + timeout_s
     with selectors.DefaultSelector() as selector, ExitStack() as connections:

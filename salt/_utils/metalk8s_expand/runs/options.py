@@ -22,7 +22,7 @@ from metalk8s_expand.platform.errors import InvalidField, SettingsError
 
 T = TypeVar("T")
 # Receives an argument's name and value. Returns the parsed value, or raises SettingsError.
-Parser = Callable[[str, Any], object]
+OptionParser = Callable[[str, Any], object]
 
 # A full digest has 64 characters. A shorter prefix than this could easily match another plan.
 MIN_DIGEST_LENGTH = 8
@@ -51,11 +51,11 @@ def parse_digest(name: str, value: object) -> str:
 
 @dataclass(frozen=True)
 class _Option:
-    parse: Parser = parse_flag
+    parse: OptionParser = parse_flag
     is_suggested: bool = True
 
 
-def option(default: T, parse: Parser = parse_flag, *, is_suggested: bool = True) -> T:
+def option(default: T, parse: OptionParser = parse_flag, *, is_suggested: bool = True) -> T:
     """Declare an option. Suggested commands repeat it, unless ``is_suggested`` is False."""
     return field(default=default, metadata={_Option: _Option(parse, is_suggested)})
 

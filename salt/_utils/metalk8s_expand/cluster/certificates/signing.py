@@ -31,7 +31,7 @@ MAX_PURPOSE_LENGTH = 80
 _LOG_LOCATION = "/var/log/salt/minion on the CA's node; /var/log/salt/master"
 
 # Takes public keys and returns certificates, both in PEM format and by purpose.
-Sign = Callable[[Mapping[str, str]], Mapping[str, str]]
+Signer = Callable[[Mapping[str, str]], Mapping[str, str]]
 
 
 class SigningResponse(TypedDict):
@@ -101,7 +101,7 @@ def find_reason_to_sign(
     return None
 
 
-def renew(paths: Mapping[str, str], reasons: Mapping[str, str], sign: Sign) -> dict[str, str]:
+def renew(paths: Mapping[str, str], reasons: Mapping[str, str], sign: Signer) -> dict[str, str]:
     """Have the CA sign the certificates named in ``reasons``, and write them and their keys.
 
     ``reasons`` is the result of ``find_due_certificates``. A copy is returned, as the ``changes``

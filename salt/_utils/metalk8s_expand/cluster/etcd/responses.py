@@ -30,7 +30,7 @@ class ResponseHeader(TypedDict, total=False):
     member_id: str
 
 
-class MemberData(TypedDict, total=False):
+class ResponseMember(TypedDict, total=False):
     ID: str
     name: str
     peerURLs: list[str]
@@ -44,10 +44,10 @@ class Response(TypedDict, total=False):
     header: ResponseHeader
 
     # /v3/cluster/member/list
-    members: list[MemberData]
+    members: list[ResponseMember]
 
     # /v3/cluster/member/add
-    member: MemberData
+    member: ResponseMember
 
     # /v3/maintenance/status
     version: str
@@ -135,7 +135,7 @@ def apply_status(member: Member, status: Response) -> Member:
     )
 
 
-def _parse_member(data: MemberData) -> Member:
+def _parse_member(data: ResponseMember) -> Member:
     client_urls = data.get("clientURLs") or [""]
     return Member(
         id=int(data["ID"]),

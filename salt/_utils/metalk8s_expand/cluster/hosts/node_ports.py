@@ -12,7 +12,9 @@ from metalk8s_expand.platform.parsing.addresses import parse_address
 CONNECT_TIMEOUT_S = 1.2
 
 
-def probe(addresses: Iterable[str], others: Iterable[tcp.Endpoint] = ()) -> dict[tcp.Endpoint, int]:
+def probe(
+    addresses: Iterable[str], others: Iterable[tcp.TcpAddress] = ()
+) -> dict[tcp.TcpAddress, int]:
     """Return the error number of a connection to each of those ports, and to ``others``."""
     endpoints = [(address, port) for address in addresses for port in NODE_PORTS.values()]
     remote = [each for each in (*endpoints, *others) if _is_remote_address(each[0])]

@@ -17,11 +17,11 @@ from metalk8s_expand.platform.errors import SettingsError
 _GLOB_CHARACTERS = re.compile(r"[*?\[]")
 _COMPOUND_CHARACTERS = re.compile(r"[\s()@]")
 
-Target: TypeAlias = str | Iterable[str]
+TargetExpression: TypeAlias = str | Iterable[str]
 RolesByNode: TypeAlias = Mapping[str, tuple[str, ...]]
 
 
-def list_literal_names(tgt: Target, tgt_type: str) -> tuple[str, ...]:
+def list_literal_names(tgt: TargetExpression, tgt_type: str) -> tuple[str, ...]:
     """Return the exact node names in a Salt target, such as ``("a", "b")`` for the list "a,b".
 
     The result is empty for a glob with wildcards, a regular expression or a nodegroup.
@@ -34,7 +34,7 @@ def list_literal_names(tgt: Target, tgt_type: str) -> tuple[str, ...]:
 
 
 def match_target(
-    tgt: Target, tgt_type: str, roles_by_node: RolesByNode, nodegroups: Mapping[str, Any]
+    tgt: TargetExpression, tgt_type: str, roles_by_node: RolesByNode, nodegroups: Mapping[str, Any]
 ) -> list[str]:
     """Return the names of the nodes that a Salt target selects.
 
@@ -97,7 +97,7 @@ def _resolve_nodegroup(
     return {name for name, node_roles in roles_by_node.items() if group_name in node_roles}
 
 
-def _split_names(target: Target) -> list[str]:
+def _split_names(target: TargetExpression) -> list[str]:
     """Return the non-empty names in a list or a comma-separated string."""
     entries = target.split(",") if isinstance(target, str) else target
     names = (str(entry).strip() for entry in entries)

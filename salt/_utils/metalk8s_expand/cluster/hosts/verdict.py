@@ -96,7 +96,7 @@ class ExpectedHost:
 
 
 @dataclass(frozen=True)
-class Verdict:
+class HostVerdict:
     """The conclusion from a ``HostObservation``."""
 
     # That of the machine that the node's SSH settings lead to.
@@ -178,7 +178,7 @@ def is_on_host(expected: ExpectedHost, host: HostInventory, address: str) -> boo
     return identify(expected, host) in INSTALLED and host.has_address(address)
 
 
-def judge_host(expected: ExpectedHost, seen: HostObservation) -> Verdict:
+def judge_host(expected: ExpectedHost, seen: HostObservation) -> HostVerdict:
     """Return what the node's machine is, and what shows that the node runs out of our reach.
 
     A doubt about a machine's identity never cancels a sign of life.
@@ -207,7 +207,7 @@ def judge_host(expected: ExpectedHost, seen: HostObservation) -> Verdict:
         is_refused = seen.ports.get((address, KUBELET_PORT)) == errno.ECONNREFUSED
         if is_missing and not machine and (is_refused or address in seen.logins):
             unidentified.append(address)
-    return Verdict(identity, signs, addresses, next(iter(unidentified), None))
+    return HostVerdict(identity, signs, addresses, next(iter(unidentified), None))
 
 
 def _list_responders(

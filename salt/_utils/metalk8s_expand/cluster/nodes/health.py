@@ -7,7 +7,6 @@ A missing or unknown value counts as a problem.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any
 
 from metalk8s_expand.cluster.nodes import manifest, roles
 from metalk8s_expand.cluster.nodes.cordon import (
@@ -23,6 +22,7 @@ from metalk8s_expand.cluster.nodes.termination import is_terminating
 from metalk8s_expand.platform.hints import Command, Hint, Text, build_command
 from metalk8s_expand.platform.kubernetes.metadata import (
     SYSTEM_NAMESPACE,
+    JsonMapping,
     get_labels,
     get_metadata,
     get_name,
@@ -33,8 +33,6 @@ from metalk8s_expand.platform.parsing.addresses import canonicalize
 from metalk8s_expand.platform.parsing.schema import get_nested_string
 from metalk8s_expand.platform.problems import Problem, describe_node, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
-
-JsonMapping = Mapping[str, Any]
 
 # The static Pods that each role runs.
 STATIC_PODS: Mapping[str, tuple[str, ...]] = {

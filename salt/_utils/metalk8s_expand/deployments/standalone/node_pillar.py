@@ -63,7 +63,7 @@ class ApiServerData(NodeAddressData):
     endpoint: str
 
 
-class NodeData(TypedDict, total=False):
+class NodePillarData(TypedDict, total=False):
     """The ``metalk8s`` key of a minion's pillar: its node, certificates and the control plane."""
 
     node: HostData
@@ -93,7 +93,7 @@ class NodePillar(TypedDict, total=False):
     plane. It is empty if the minion is not a node of the cluster.
     """
 
-    metalk8s: NodeData
+    metalk8s: NodePillarData
     # Only for the CA minion.
     x509_signing_policies: dict[str, dict[str, object]]
 
@@ -168,7 +168,7 @@ def build_node_pillar(
     registered_names = set(registered)
     etcd_hosts = _select_by_role(hosts.values(), roles.ETCD)
     subject = _build_subject(cluster, host)
-    data: NodeData = {
+    data: NodePillarData = {
         "node": host.as_dict(),
         "certificates": signing_policies.list_paths(host.roles),
         "certificate_contents": signing_policies.build_expected_contents(subject),

@@ -41,17 +41,17 @@ HELD_BACK_CODES = (
     "pod-network-unconfirmed",
 )
 
-ReportData = dict[str, Any]
+RawReport = dict[str, Any]
 # Runs an expansion. The arguments are the node names, the seconds to wait for the lock, and a
 # function that is called under the lock to select the part of the plan to run.
-Expand = Callable[[Sequence[str], float, SelectPlan], ReportData]
+RunExpansion = Callable[[Sequence[str], float, SelectPlan], RawReport]
 
 
 class WorkerResult(TypedDict):
     """The result of the runner function ``work``, which adds the queued nodes to the cluster."""
 
     # The report of the expansion, or None if none was run.
-    report: ReportData | None
+    report: RawReport | None
     # If no expansion was run, the requested nodes that turned out to need nothing.
     done: list[str]
     # The error message if another run holds the lock.
@@ -75,7 +75,7 @@ class QueueWorker:
     compute_plan: Callable[[Settings, Sequence[str]], Plan]
     # Returns why some of the named nodes must not be added now.
     find_holds: Callable[[Settings, Sequence[str]], Mapping[str, str]]
-    expand: Expand
+    expand: RunExpansion
     clock: Clock
     # The nodes for which this pass has recorded the start of an attempt.
     _attempted: list[str] = field(default_factory=list, init=False)
@@ -234,7 +234,7 @@ class QueueWorker:
 
     def _build_result(
         self,
-        report: ReportData | None = None,
+        report: RawReport | None = None,
         done: Sequence[str] = (),
         locked: str | None = None,
         queue: list[RequestData] | None = None,

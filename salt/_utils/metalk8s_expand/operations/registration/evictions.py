@@ -30,7 +30,7 @@ EVICTION_CODE = "evicts-pods"
 
 
 @dataclass(frozen=True)
-class NodeUpdate:
+class PlannedUpdate:
     """What a command is about to do to a deployed node."""
 
     node: NodeSpec
@@ -74,7 +74,7 @@ class NodeUpdate:
 
 
 def predict_evictions(
-    kube: Kube, updates: Sequence[NodeUpdate], nodes: Mapping[str, NodeObject], clock: Clock
+    kube: Kube, updates: Sequence[PlannedUpdate], nodes: Mapping[str, NodeObject], clock: Clock
 ) -> list[Problem]:
     """Return a warning for each node on which Pods will stop, and for what will not come back.
 
@@ -106,7 +106,7 @@ def predict_evictions(
 
 
 def _predict_unschedulable(
-    kube: Kube, updates: Sequence[NodeUpdate], pods: Sequence[PodObject]
+    kube: Kube, updates: Sequence[PlannedUpdate], pods: Sequence[PodObject]
 ) -> Iterable[Problem]:
     if not any(map(drain_rules.will_be_replaced, pods)):
         return []
@@ -119,7 +119,7 @@ def _predict_unschedulable(
 
 
 def _find_displaced(
-    update: NodeUpdate, node_obj: NodeObject, pods: Sequence[PodObject]
+    update: PlannedUpdate, node_obj: NodeObject, pods: Sequence[PodObject]
 ) -> dict[str, list[PodObject]]:
     """Return the Pods by cause. A taint counts without Pods, because some may arrive."""
     labels = update.lost_labels

@@ -56,11 +56,11 @@ log = logging.getLogger(__name__)
 MAX_ATTEMPTS = 15
 
 # The differences between a Node and its pillar entry, each with ``path``, ``found`` and ``wanted``.
-Changes = list[Mapping[str, Any]]
+FieldChanges = list[Mapping[str, Any]]
 
 
 @dataclass(frozen=True)
-class Observation:
+class RegisteredNodes:
     """Existing Nodes, and their ownership records.
 
     All mappings are keyed by node name.
@@ -80,7 +80,7 @@ class Observation:
 
 def observe(
     kube: Kube, names: Sequence[str] | None = None, with_managers: bool = False
-) -> Observation:
+) -> RegisteredNodes:
     """Read Nodes, and their ownership records.
 
     If ``names`` has exactly one name, only that Node is read. Otherwise all Nodes are returned.
@@ -95,7 +95,7 @@ def observe(
         nodes = {node_obj["metadata"]["name"]: node_obj for node_obj in listed}
     elif (node_obj := kube.node(names[0])) is not None:
         nodes[names[0]] = node_obj
-    return Observation(nodes, owned, record_errors)
+    return RegisteredNodes(nodes, owned, record_errors)
 
 
 def may_have_stale_proxy(cluster: ClusterContext, name: str, node_obj: NodeObject | None) -> bool:
@@ -122,7 +122,7 @@ def register(
     test: bool = False,
     added_roles: Collection[str] = (),
     is_proxy_stale: bool = False,
-) -> Changes:
+) -> FieldChanges:
     """Create or patch the Node object so that it matches ``node``, and return the changes.
 
     A new Node is created cordoned. Its ownership record is updated too. With ``test``, nothing is
@@ -147,7 +147,7 @@ def register(
 
 def _try_register(
     kube: Kube, node: NodeSpec, test: bool, added_roles: Collection[str], is_proxy_stale: bool
-) -> tuple[Changes, Problem | None]:
+) -> tuple[FieldChanges, Problem | None]:
     """Make one attempt to create or patch the Node. With ``test``, only compare.
 
     Returns the needed changes, and the reason why they are not allowed (None if they are). Nothing
@@ -159,7 +159,7 @@ def _try_register(
     owned = records.get(node.name, NOTHING_OWNED)
     node_obj = kube.node(node.name)
     termination.ensure_not_terminating(node_obj, "register", node)
-    changes: Changes
+    changes: FieldChanges
     if node_obj is None:
         changes = [{"path": "Node", "found": None, "wanted": "created and cordoned"}]
         is_record_outdated = False
@@ -180,7 +180,7 @@ def _try_register(
 
 
 def _find_patch_blocker(
-    node: NodeSpec, node_obj: NodeObject, changes: Changes, added_roles: Collection[str]
+    node: NodeSpec, node_obj: NodeObject, changes: FieldChanges, added_roles: Collection[str]
 ) -> Problem | None:
     """Return why the Node's roles or version must not be changed, or None."""
     current_roles = roles.parse_roles(get_labels(node_obj))

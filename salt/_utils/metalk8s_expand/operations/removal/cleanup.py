@@ -13,7 +13,7 @@ from metalk8s_expand.deployments.health import pod_network
 from metalk8s_expand.deployments.interface.departure import DepartingNode
 from metalk8s_expand.deployments.interface.traits import CLEAN_UP_LEARNER
 from metalk8s_expand.operations.removal.operation import Batch
-from metalk8s_expand.operations.removal.planning.node_plan import NodePlan
+from metalk8s_expand.operations.removal.planning.node_plan import NodeRemovalPlan
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
 from metalk8s_expand.platform.clock import Wait, wait_until
 from metalk8s_expand.platform.hints import Hint, build_command
@@ -49,7 +49,7 @@ def add_pending_work(cluster: ClusterContext, settings: Settings, plan: RemovalP
     return replace(plan, pending_work=work)
 
 
-def clean_up(batch: Batch, removed: Sequence[NodePlan]) -> None:
+def clean_up(batch: Batch, removed: Sequence[NodeRemovalPlan]) -> None:
     """Do the plan's pending work, once for all the nodes that have left."""
     plan = batch.plan
     removed = _select_joined(removed)
@@ -105,11 +105,11 @@ def _wait_for_pod_network(batch: Batch, removed_count: int) -> None:
         wait_until(wait, notice.watch(find_problems), run.stoppable_clock)
 
 
-def _select_joined(nodes: Sequence[NodePlan]) -> list[NodePlan]:
+def _select_joined(nodes: Sequence[NodeRemovalPlan]) -> list[NodeRemovalPlan]:
     return [node for node in nodes if not node.inventory.presence.is_only_prepared]
 
 
-def _describe_departure(batch: Batch, node: NodePlan) -> DepartingNode:
+def _describe_departure(batch: Batch, node: NodeRemovalPlan) -> DepartingNode:
     request = batch.plan.request
     departed = node.inventory.as_departing_node(request.options.force)
     successor = request.replacement.new if request.replacement else None
@@ -122,7 +122,7 @@ def _describe_departure(batch: Batch, node: NodePlan) -> DepartingNode:
 
 
 def _select_proxies(
-    cluster: ClusterContext, settings: Settings, nodes: Sequence[NodePlan]
+    cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeRemovalPlan]
 ) -> list[str]:
     leaving = {node.name: node.roles for node in nodes if node.steps}
     gone = {node.name: node.roles for node in nodes if not node.steps}

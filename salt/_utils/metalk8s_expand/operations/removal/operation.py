@@ -8,14 +8,14 @@ from functools import cached_property
 
 from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.members import Member, find_by_node
-from metalk8s_expand.cluster.hosts.verdict import Verdict
+from metalk8s_expand.cluster.hosts.verdict import HostVerdict
 from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod
 from metalk8s_expand.cluster.workloads.eviction import Evictions
 from metalk8s_expand.operations.removal.drain.api import list_attachments
 from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.operations.removal.planning import discovery, liveness
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
-from metalk8s_expand.operations.removal.planning.node_plan import NodePlan
+from metalk8s_expand.operations.removal.planning.node_plan import NodeRemovalPlan
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
 from metalk8s_expand.operations.removal.request import RemovalRequest
 from metalk8s_expand.operations.removal.sharing import BackgroundCalls, SharedRead
@@ -65,10 +65,10 @@ class Batch(Operation):
         return SharedRead(lambda: list_attachments(kube), self.run.clock, MAX_ATTACHMENTS_AGE_S)
 
     @cached_property
-    def verdicts(self) -> SharedRead[dict[str, Verdict]]:
+    def verdicts(self) -> SharedRead[dict[str, HostVerdict]]:
         """The current verdict on each node that was found dead, and still has its Pods."""
 
-        def recheck() -> dict[str, Verdict]:
+        def recheck() -> dict[str, HostVerdict]:
             dead = [node for node in self.plan.nodes if node.has_step(StepName.OUT_OF_SERVICE)]
             waiting = [node.inventory for node in dead if node.name not in self.released]
             with self.run.keep_alive():
@@ -86,7 +86,7 @@ class Removal:
     """The state of one node's removal while it runs. Every step function receives it."""
 
     batch: Batch
-    plan: NodePlan
+    plan: NodeRemovalPlan
     # The Pods that made the drain fail.
     blocked_pods: list[BlockedPod] = field(default_factory=list)
     # The UIDs of the Pods that the last drain has left to the reset, or None before a drain.

@@ -22,7 +22,7 @@ from metalk8s_expand.operations.removal.final_notes import build_notes
 from metalk8s_expand.operations.removal.goal import find_remains
 from metalk8s_expand.operations.removal.operation import Batch, Removal
 from metalk8s_expand.operations.removal.planning import planner
-from metalk8s_expand.operations.removal.planning.node_plan import NodePlan
+from metalk8s_expand.operations.removal.planning.node_plan import NodeRemovalPlan
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
 from metalk8s_expand.operations.removal.request import RemovalRequest
 from metalk8s_expand.operations.removal.scheduler import schedule
@@ -175,7 +175,7 @@ def _ensure_no_membership_conflict(run: RunContext, plan: RemovalPlan) -> None:
             )
 
 
-def _confirm_removal(batch: Batch, nodes: Sequence[NodePlan]) -> list[NodePlan]:
+def _confirm_removal(batch: Batch, nodes: Sequence[NodeRemovalPlan]) -> list[NodeRemovalPlan]:
     """Return those of the nodes of which nothing is left, and record errors for the others."""
     request = batch.plan.request
     # After the old node of a replacement has gone, its name may stand for the new one.
@@ -187,7 +187,7 @@ def _confirm_removal(batch: Batch, nodes: Sequence[NodePlan]) -> list[NodePlan]:
     return []
 
 
-def _build_node_report(batch: Batch, node: NodePlan) -> NodeReport:
+def _build_node_report(batch: Batch, node: NodeRemovalPlan) -> NodeReport:
     planned_steps = tuple(step.name for step in node.steps)
     return replace(batch.build_node_report(node.name), planned_steps=planned_steps)
 
@@ -217,7 +217,9 @@ def _record_unwiped_hosts(journal: JournalWriter, plan: RemovalPlan) -> None:
         journal.save()
 
 
-def _forget_nodes(run: RunContext, request: RemovalRequest, nodes: Sequence[NodePlan]) -> None:
+def _forget_nodes(
+    run: RunContext, request: RemovalRequest, nodes: Sequence[NodeRemovalPlan]
+) -> None:
     # Requests may have arrived during the removal, and only its records hold them back.
     if not request.reuses_name:
         delete_requests(run.cluster.kube, {node.name for node in nodes}, run.clock)
@@ -225,7 +227,7 @@ def _forget_nodes(run: RunContext, request: RemovalRequest, nodes: Sequence[Node
         _forget_node(run, request, node)
 
 
-def _forget_node(run: RunContext, request: RemovalRequest, node: NodePlan) -> None:
+def _forget_node(run: RunContext, request: RemovalRequest, node: NodeRemovalPlan) -> None:
     """Delete the records with which a killed run would have been resumed for an undeclared node."""
     run.journal.record_unwiped_host(node.name, None)
     # After the old node of a replacement has gone, its name may stand for the new one.

@@ -21,7 +21,7 @@ from metalk8s_expand.operations.status.schema import (
     OverviewData,
 )
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
-from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
+from metalk8s_expand.platform.kubernetes.types import LabelSelector, NodeObject, PodObject
 from metalk8s_expand.platform.problems import serialize_details, serialize_texts
 from metalk8s_expand.platform.sanitize import sanitize_json
 from metalk8s_expand.runs.locking.rules import Lease
@@ -29,10 +29,6 @@ from metalk8s_expand.runs.reports.cluster_state import describe_member
 
 # EndpointSlice objects. They are only passed on to ``health.list_ready_addresses``.
 EndpointSlices = Sequence[Mapping[str, object]]
-
-
-class LabelSelector(TypedDict, total=False):
-    matchLabels: dict[str, str]
 
 
 class DeploymentSpec(TypedDict, total=False):

@@ -17,7 +17,7 @@ _COMMAND_MASK = "\0"
 _WORD = re.compile(r"""\(?(?:'/[^']*'|"/[^"]*")\S*|\S+""")
 
 
-class Span(NamedTuple):
+class TextSpan(NamedTuple):
     """The position of a piece of text."""
 
     start: int
@@ -33,28 +33,28 @@ class _Unit(NamedTuple):
     is_protected: bool
 
 
-def wrap(hint: Hint, width: int, next_width: int | None = None) -> list[Span]:
+def wrap(hint: Hint, width: int, next_width: int | None = None) -> list[TextSpan]:
     """Return the position of each line in a text whose words are separated by single spaces.
 
     The first line has room for ``width`` characters, and the others for ``next_width``. A path or
     a command that does not fit gets a longer line of its own. Other words are split if necessary.
     """
     if len(hint.text) <= width:
-        return [Span(0, len(hint.text))]
+        return [TextSpan(0, len(hint.text))]
     width = max(width, 1)
     next_width = width if next_width is None else max(next_width, 1)
-    lines: list[Span] = []
+    lines: list[TextSpan] = []
     for start, end, is_protected in _split_units(hint):
         if lines and end - lines[-1].start <= (width if len(lines) == 1 else next_width):
-            lines[-1] = Span(lines[-1].start, end)
+            lines[-1] = TextSpan(lines[-1].start, end)
             continue
         position = start
         while position < end:
             limit = next_width if lines else width
             line_end = end if is_protected else min(position + limit, end)
-            lines.append(Span(position, line_end))
+            lines.append(TextSpan(position, line_end))
             position = line_end
-    return lines or [Span(0, 0)]
+    return lines or [TextSpan(0, 0)]
 
 
 def measure_longest_unit(hint: Hint) -> int:

@@ -20,7 +20,7 @@ from urllib.parse import urlencode, urlsplit
 
 from metalk8s_expand.platform.errors import ConflictError, UnreachableError
 from metalk8s_expand.platform.kubernetes import diagnosis
-from metalk8s_expand.platform.kubernetes.credentials import Credentials
+from metalk8s_expand.platform.kubernetes.credentials import KubeCredentials
 from metalk8s_expand.platform.kubernetes.diagnosis import ApiDiagnoser, Diagnosis
 from metalk8s_expand.platform.kubernetes.metadata import FIELD_MANAGER
 from metalk8s_expand.platform.kubernetes.repairs import Repairs
@@ -153,7 +153,7 @@ class KubeApi:
         }
         pool = api.rest_client.pool_manager.connection_from_url(configuration.host)
         log.debug("Kubernetes API: using the kubeconfig %s", sanitize(path))
-        credentials = Credentials(path, configuration.cert_file or "", authority, bool(headers))
+        credentials = KubeCredentials(path, configuration.cert_file or "", authority, bool(headers))
         diagnoser = ApiDiagnoser(configuration.host, credentials, repairs)
         return cls(configuration.host, pool, headers, timeout, diagnoser)
 

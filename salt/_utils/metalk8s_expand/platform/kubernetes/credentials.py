@@ -19,7 +19,7 @@ UNAUTHORIZED = "unauthorized"
 
 
 @dataclass(frozen=True)
-class Credentials:
+class KubeCredentials:
     """Where the credentials of a loaded kubeconfig are. It holds no secret."""
 
     kubeconfig: str = ""

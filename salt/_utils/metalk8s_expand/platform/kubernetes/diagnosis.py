@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 from metalk8s_expand.platform.documentation import locate_document
 from metalk8s_expand.platform.hints import Command, Hint, Text
 from metalk8s_expand.platform.kubernetes import credentials
-from metalk8s_expand.platform.kubernetes.credentials import Credentials
+from metalk8s_expand.platform.kubernetes.credentials import KubeCredentials
 from metalk8s_expand.platform.kubernetes.repairs import Repairs
 
 # The ``cause`` of the error for a 403 response.
@@ -68,7 +68,7 @@ class ApiDiagnoser:
     """Explains the failures of one API client."""
 
     url: str
-    credentials: Credentials = field(default_factory=Credentials)
+    credentials: KubeCredentials = field(default_factory=KubeCredentials)
     repairs: Repairs = field(default_factory=Repairs)
 
     def diagnose_status(self, status: int, reason: str) -> Diagnosis:

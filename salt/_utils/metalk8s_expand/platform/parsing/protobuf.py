@@ -10,16 +10,16 @@ _LENGTH_DELIMITED = 2
 _MAX_VARINT_BYTES = 10
 
 
-class Message(NamedTuple):
+class DecodedMessage(NamedTuple):
     """The fields of a message by number. Encoders may omit a field that is 0 or empty."""
 
     integers: dict[int, int]
     strings: dict[int, bytes]
 
 
-def decode_message(encoded: bytes) -> Message:
+def decode_message(encoded: bytes) -> DecodedMessage:
     """Decode a message of integers and byte strings. Raises ValueError if it is malformed."""
-    message = Message({}, {})
+    message = DecodedMessage({}, {})
     offset = 0
     while offset < len(encoded):
         tag, offset = _decode_varint(encoded, offset)

@@ -53,7 +53,7 @@ class ReloadError(Exception):
         self.outcome = outcome
 
 
-class Container(NamedTuple):
+class ProxyContainer(NamedTuple):
     """The proxy's container, and the master process of nginx in it."""
 
     id: str
@@ -144,7 +144,7 @@ def _check_servers(servers: List[str], required: List[str], allowed: Optional[Li
         raise ReloadError(WRONG_SERVERS, cause)
 
 
-def _find_container(node: str) -> Container:
+def _find_container(node: str) -> ProxyContainer:
     """Ask the runtime for the container, because any Pod can start a process named nginx."""
     try:
         ids = _run_crictl(
@@ -163,10 +163,10 @@ def _find_container(node: str) -> Container:
     title = _read_title(pid)
     if not title.startswith(MASTER_TITLE):
         raise ReloadError(NEEDS_RESTART, "the main process of its container is not nginx")
-    return Container(ids[0], pid, title[len(MASTER_TITLE) :])
+    return ProxyContainer(ids[0], pid, title[len(MASTER_TITLE) :])
 
 
-def _install(container: Container, config: bytes) -> None:
+def _install(container: ProxyContainer, config: bytes) -> None:
     """Validate and load a configuration. Restore the previous one if the proxy then fails."""
     with open(container.resolve(MOUNTED_PATH), "rb") as mounted:
         # The job of a killed run may still be at work.
@@ -195,7 +195,7 @@ def _try_lock(descriptor: int) -> str:
     return ""
 
 
-def _validate(container: Container, config: bytes) -> None:
+def _validate(container: ProxyContainer, config: bytes) -> None:
     """Have the container's own nginx test a configuration."""
     program, _, directives = container.command_line.partition(" -g ")
     command = [program.split()[0], "-t", "-q", "-c", CANDIDATE_PATH]
@@ -215,7 +215,7 @@ def _validate(container: Container, config: bytes) -> None:
         _remove(candidate)
 
 
-def _load(container: Container, config: bytes) -> str:
+def _load(container: ProxyContainer, config: bytes) -> str:
     """Write a configuration and signal nginx. Return the problem, or "" once it serves with it."""
     old_workers = _list_workers(container.pid)
 

@@ -8,9 +8,9 @@ function sends its arguments to Salt's process, and a decorated class creates it
 import functools
 from typing import Any, Callable, Dict, Optional, Tuple, TypeVar, cast
 
-Target = TypeVar("Target", bound=Callable[..., Any])
+Function = TypeVar("Function", bound=Callable[..., Any])
 # Takes the name of a function or class in TARGETS and its arguments, and returns the result.
-Transport = Callable[[str, Tuple[Any, ...], Dict[str, Any]], Any]
+CallTransport = Callable[[str, Tuple[Any, ...], Dict[str, Any]], Any]
 
 # The undecorated functions and classes, by dotted name.
 TARGETS: Dict[str, Callable[..., Any]] = {}
@@ -18,10 +18,10 @@ TARGETS: Dict[str, Callable[..., Any]] = {}
 # The name of the request that the transport itself handles for ``fork_salt_process``.
 FORK = "fork"
 
-_transport: Optional[Transport] = None
+_transport: Optional[CallTransport] = None
 
 
-def use_transport(transport: Transport) -> None:
+def use_transport(transport: CallTransport) -> None:
     """Send all further calls of decorated functions and classes through ``transport``."""
     global _transport  # noqa: PLW0603
     _transport = transport
@@ -41,7 +41,7 @@ def fork_salt_process() -> None:
         _transport(FORK, (), {})
 
 
-def runs_in_salt(target: Target) -> Target:
+def runs_in_salt(target: Function) -> Function:
     """Decorate a function or class that uses Salt.
 
     Callers may only call the methods of an instance. In the child process they get a proxy, which
@@ -56,4 +56,4 @@ def runs_in_salt(target: Target) -> Target:
             return target(*args, **kwargs)
         return _transport(name, args, kwargs)
 
-    return cast(Target, call)
+    return cast(Function, call)

@@ -46,7 +46,7 @@ class Named(Protocol):
     def name(self) -> str: ...
 
 
-Host = TypeVar("Host", bound=Named)
+AnyTarget = TypeVar("AnyTarget", bound=Named)
 Result = TypeVar("Result")
 
 
@@ -168,7 +168,7 @@ def _wait(process: subprocess.Popen[bytes], started: float, timeout: float, tick
 
 
 def run_on_all(
-    targets: Iterable[Host], work: Callable[[Host], Result], max_parallel: int = 32
+    targets: Iterable[AnyTarget], work: Callable[[AnyTarget], Result], max_parallel: int = 32
 ) -> dict[str, Result | UnreachableError]:
     """Call ``work`` for each host in parallel, and return the results by host name.
 
@@ -183,7 +183,7 @@ def run_on_all(
 
     log.debug("SSH: contacting %d hosts, %d at a time", len(hosts), max_parallel)
 
-    def attempt(target: Host) -> Result | UnreachableError:
+    def attempt(target: AnyTarget) -> Result | UnreachableError:
         _current_slots.set(slots)
         try:
             return work(target)

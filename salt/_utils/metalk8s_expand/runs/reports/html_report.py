@@ -43,8 +43,8 @@ from metalk8s_expand.runs.reports.report import RunOutcome, classify_run
 from metalk8s_expand.runs.reports.schema import (
     SKIPPED_CODE,
     UNCHANGED_CODE,
-    ChangeData,
     ClusterStateData,
+    DriftData,
     LoadedReport,
     NodeData,
     format_versions,
@@ -101,7 +101,7 @@ class FieldDifference:
     action: str
     path: str
     # One element for each distinct combination of actual value and value in the pillar.
-    changes: list[ChangeData]
+    changes: list[DriftData]
     successful_nodes: list[str]
     # The nodes that failed, were stopped or were skipped.
     unsuccessful_nodes: list[str]
@@ -262,7 +262,7 @@ def _select_notes(report: LoadedReport, notes: Sequence[Problem]) -> list[Hint]:
 
 
 def _group_differences(
-    changes: Sequence[ChangeData], outcomes: Mapping[str, NodeOutcome]
+    changes: Sequence[DriftData], outcomes: Mapping[str, NodeOutcome]
 ) -> list[FieldDifference]:
     """Group the differences between Node objects and the pillar's node list for display.
 
@@ -284,7 +284,7 @@ def _group_differences(
     return list(differences.values())
 
 
-def _choose_action(change: ChangeData) -> str:
+def _choose_action(change: DriftData) -> str:
     if change.get("found") is None:
         return "set"
     if change.get("wanted") is None:

@@ -143,7 +143,7 @@ class ClusterChangeData(TypedDict):
     after: ClusterStateData | None
 
 
-class ChangeData(TypedDict):
+class DriftData(TypedDict):
     """A field whose value on one or more Node objects differed from what the pillar declares."""
 
     # The field of the Node, such as "metadata.labels[zone]".
@@ -192,7 +192,7 @@ class LoadedReport(ReportData):
     # When adding nodes: the nodes that already matched their entry in the pillar.
     unchanged_nodes: list[str]
     # When adding nodes: how the other nodes differed from their entry in the pillar.
-    changes: list[ChangeData]
+    changes: list[DriftData]
     # When adding nodes: what the final checks of the cluster did not cover.
     untested: list[str]
     untested_details: list[ProblemData]

@@ -58,7 +58,7 @@ class Host:
             self.paths, contents, self.now, days, directory=str(self.directory)
         )
 
-    def renew(self, sign: signing.Sign | None = None) -> dict[str, str]:
+    def renew(self, sign: signing.Signer | None = None) -> dict[str, str]:
         return signing.renew(self.paths, self.needed(), sign or self.sign)
 
     def key(self, purpose: str) -> Path:
@@ -221,7 +221,7 @@ def test_key_with_passphrase_is_replaced(signed: Host) -> None:
 class TestInvalidResponses:
     """The host writes nothing if the CA minion's response is invalid."""
 
-    def refused(self, host: Host, sign: signing.Sign) -> DeployError:
+    def refused(self, host: Host, sign: signing.Signer) -> DeployError:
         host.key(SERVER).parent.mkdir(exist_ok=True)
         before = host.files()
         with pytest.raises(DeployError) as error:

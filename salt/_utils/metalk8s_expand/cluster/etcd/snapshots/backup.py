@@ -41,7 +41,7 @@ PILLAR_PATH = "metalk8s_expand:etcd_snapshot"
 LOG_LOCATION = "/var/log/pods/kube-system_etcd-*/etcd/*.log on the control-plane nodes"
 
 # Called with the node name ("" for the whole cluster), the step name and a message.
-ProgressCallback = Callable[[str, str, str], object]
+SnapshotProgress = Callable[[str, str, str], object]
 
 
 class _OptionalReportFields(TypedDict, total=False):
@@ -103,7 +103,7 @@ def take_snapshot(
     settings: SnapshotSettings,
     run_id: str,
     clock: Clock,
-    progress: ProgressCallback = ignore_progress,
+    progress: SnapshotProgress = ignore_progress,
 ) -> SnapshotReport:
     """Save and verify an etcd snapshot, copy it if configured, and delete expired snapshots.
 
@@ -163,7 +163,7 @@ class _Download:
     # The monotonic time by which all attempts together must finish.
     deadline: float
     clock: Clock
-    progress: ProgressCallback
+    progress: SnapshotProgress
 
     def try_members(self, sources: Sequence[Member]) -> tuple[VerifiedSnapshot, str]:
         """Download a snapshot from each member in turn until one is saved and passes verification.
@@ -331,7 +331,7 @@ def _copy_snapshot(
     original: VerifiedSnapshot,
     settings: SnapshotSettings,
     cluster_id: int,
-    progress: ProgressCallback,
+    progress: SnapshotProgress,
 ) -> tuple[Path, str | None]:
     """Copy a snapshot to the ``copy_to`` directory, verify the copy, and delete expired copies.
 

@@ -321,7 +321,7 @@ def _recover_from_learner_race(
 
 def _find_failed_registration(
     expansion: Expansion, node: NodeSpec, result: object
-) -> orchestration_result.State | None:
+) -> orchestration_result.StateOutcome | None:
     """Return the failed state that waited for the node's learner, unless others failed too."""
     states = orchestration_result.parse_states(result)
     failed_states = [state for state in states if state.ran and not state.ok]
@@ -403,7 +403,7 @@ def _record_states(
 
 
 def _record_tolerated_failures(
-    expansion: Expansion, node: NodeSpec, state: orchestration_result.State
+    expansion: Expansion, node: NodeSpec, state: orchestration_result.StateOutcome
 ) -> None:
     """Add a note to the report about a Salt state that succeeded despite failing on other nodes.
 

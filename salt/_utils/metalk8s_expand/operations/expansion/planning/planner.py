@@ -36,7 +36,7 @@ from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis
 from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.registration.blockers import find_unlabeled_member
-from metalk8s_expand.operations.registration.evictions import NodeUpdate, predict_evictions
+from metalk8s_expand.operations.registration.evictions import PlannedUpdate, predict_evictions
 from metalk8s_expand.operations.registration.orphaned_pods import predict_remaining_pods
 from metalk8s_expand.operations.registration.ownership_record import LEGACY_CONFIG_MAP
 from metalk8s_expand.operations.registration.ownership_store import read_records
@@ -77,7 +77,7 @@ def compute_plan(
     records = read_records(
         cluster.kube, selected_names, cluster.kube.config_map(*LEGACY_CONFIG_MAP)
     )
-    observed = node_registration.Observation(snapshot.nodes, *records)
+    observed = node_registration.RegisteredNodes(snapshot.nodes, *records)
     deployed_names = {name for name, obj in snapshot.nodes.items() if health.is_deployed(obj)}
     # A terminating Node is rejected anyway, so neither its host nor its minion is queried.
     active = [
@@ -177,7 +177,7 @@ def _list_workload_warnings(
 ) -> list[Problem]:
     """Warn about the Pods that the run stops, and about those that it would wait for in vain."""
     updated = [each for each in nodes if each.is_deployed and each.changes_node]
-    updates = [NodeUpdate(each.node, each.changes, each.drains_node) for each in updated]
+    updates = [PlannedUpdate(each.node, each.changes, each.drains_node) for each in updated]
     new_names = [each.name for each in nodes if each.steps and not each.is_registered]
     return [
         *predict_evictions(cluster.kube, updates, snapshot.nodes, clock),

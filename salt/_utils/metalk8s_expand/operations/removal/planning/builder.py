@@ -17,7 +17,7 @@ from metalk8s_expand.operations.removal.planning.blockers import (
 )
 from metalk8s_expand.operations.removal.planning.host_advice import describe_mismatch, suggest_proof
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
-from metalk8s_expand.operations.removal.planning.node_plan import NodePlan
+from metalk8s_expand.operations.removal.planning.node_plan import NodeRemovalPlan
 from metalk8s_expand.operations.removal.planning.order import list_opening_steps, order_nodes
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
 from metalk8s_expand.operations.removal.planning.schema import GuardData, ToleranceChangeData
@@ -54,11 +54,11 @@ def build_removal_plan(
 
 def _plan_node(
     inventory: NodeInventory, request: RemovalRequest, earlier_member_ids: frozenset[int]
-) -> NodePlan:
+) -> NodeRemovalPlan:
     options = request.options
     inventory = replace(inventory, host_abandoned=options.force and not inventory.is_blank)
     expected = inventory.without_members(earlier_member_ids)
-    plan = NodePlan(
+    plan = NodeRemovalPlan(
         inventory,
         blockers=tuple(find_blockers(expected, options.force, options.allowed)),
         guard=_evaluate_guard(expected) if expected.exists else None,

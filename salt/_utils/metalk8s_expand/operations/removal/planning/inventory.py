@@ -18,7 +18,7 @@ from metalk8s_expand.cluster.etcd.members import (
     find_unclaimed,
 )
 from metalk8s_expand.cluster.hosts.observation import HostInventory, HostObservation, HostReport
-from metalk8s_expand.cluster.hosts.verdict import WIPEABLE, ExpectedHost, Verdict, judge_host
+from metalk8s_expand.cluster.hosts.verdict import WIPEABLE, ExpectedHost, HostVerdict, judge_host
 from metalk8s_expand.cluster.nodes import health, roles
 from metalk8s_expand.cluster.nodes.drain_rules import Claim
 from metalk8s_expand.cluster.nodes.node_addresses import list_host_addresses, list_internal_ips
@@ -253,7 +253,7 @@ class NodeInventory:
         )
 
     @cached_property
-    def verdict(self) -> Verdict:
+    def verdict(self) -> HostVerdict:
         return judge_host(self.expected_host, replace(self.observation, member=self.member))
 
     @property

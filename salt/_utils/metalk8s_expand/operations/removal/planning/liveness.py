@@ -16,8 +16,8 @@ from metalk8s_expand.cluster.hosts import abandoned_hosts, duplicates, node_port
 from metalk8s_expand.cluster.hosts.observation import HostInventory, HostObservation
 from metalk8s_expand.cluster.hosts.verdict import (
     INSTALLED,
+    HostVerdict,
     Identity,
-    Verdict,
     identify,
     is_on_host,
     judge_host,
@@ -76,13 +76,15 @@ def observe_hosts(
     return [add_lease(each) if each.name in monitors else each for each in inventories]
 
 
-def recheck(cluster: ClusterContext, inventories: Sequence[NodeInventory]) -> dict[str, Verdict]:
+def recheck(
+    cluster: ClusterContext, inventories: Sequence[NodeInventory]
+) -> dict[str, HostVerdict]:
     """Judge nodes that count as down again, by their minions and ports. This takes up to 3 s."""
     accepted = [each.name for each in inventories if cluster.keys().is_accepted(each.name)]
     returns = cluster.minions().collect_all_returns(accepted, PING, SHORT_MINION_TIMEOUT_S)
     ports = node_ports.probe(address for each in inventories for address in each.verdict.addresses)
 
-    def judge(inventory: NodeInventory) -> Verdict:
+    def judge(inventory: NodeInventory) -> HostVerdict:
         # A ping does not say where it was answered.
         minions = [()] if inventory.name in returns else []
         seen = HostObservation(minions=minions, addresses=inventory.verdict.addresses, ports=ports)

@@ -9,7 +9,11 @@ from typing import Any
 from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod
 from metalk8s_expand.operations.removal.planning.blockers import Blocker
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
-from metalk8s_expand.operations.removal.planning.schema import FindingsData, GuardData, NodePlanData
+from metalk8s_expand.operations.removal.planning.schema import (
+    FindingsData,
+    GuardData,
+    NodeRemovalPlanData,
+)
 from metalk8s_expand.platform.hints import serialize_commands
 from metalk8s_expand.platform.problems import (
     Problem,
@@ -21,7 +25,7 @@ from metalk8s_expand.runs.steps import PlannedStep, StepName
 
 
 @dataclass(frozen=True)
-class NodePlan:
+class NodeRemovalPlan:
     """The steps that remove a node, or the blockers of its removal."""
 
     inventory: NodeInventory
@@ -112,7 +116,7 @@ class NodePlan:
         )
         return [] if is_remainder else self.differences(begun)
 
-    def as_dict(self) -> NodePlanData:
+    def as_dict(self) -> NodeRemovalPlanData:
         return {
             "node": self.name,
             "roles": list(self.shown_roles),
@@ -124,7 +128,7 @@ class NodePlan:
 
 
 def serialize_findings(
-    nodes: Sequence[NodePlan], blockers: Sequence[Blocker], warnings: Sequence[Problem]
+    nodes: Sequence[NodeRemovalPlan], blockers: Sequence[Blocker], warnings: Sequence[Problem]
 ) -> FindingsData:
     return {
         "refused": [blocker.problem.text for blocker in blockers],

@@ -9,7 +9,10 @@ from typing import Any, ClassVar
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.deployments.interface.traits import CLEAN_UP_LEARNER
 from metalk8s_expand.operations.removal.planning.blockers import Blocker, BlockerCode
-from metalk8s_expand.operations.removal.planning.node_plan import NodePlan, serialize_findings
+from metalk8s_expand.operations.removal.planning.node_plan import (
+    NodeRemovalPlan,
+    serialize_findings,
+)
 from metalk8s_expand.operations.removal.planning.schema import (
     BatchPlanData,
     RemovalPlanData,
@@ -35,7 +38,7 @@ class RemovalPlan:
 
     request: RemovalRequest
     # In the order in which they leave.
-    nodes: tuple[NodePlan, ...]
+    nodes: tuple[NodeRemovalPlan, ...]
     max_parallel: int = 1
     # The blockers that concern no particular node.
     cluster_blockers: tuple[Blocker, ...] = ()
@@ -46,7 +49,7 @@ class RemovalPlan:
     kind: ClassVar[str] = "removal"
 
     @property
-    def leaving(self) -> list[NodePlan]:
+    def leaving(self) -> list[NodeRemovalPlan]:
         """The nodes that have steps."""
         return [node for node in self.nodes if node.steps]
 
@@ -221,22 +224,22 @@ class RemovalPlan:
         has_live_host = any(node.inventory.host_contents for node in self.nodes)
         return has_live_host and any(map(_needs_force, self.nodes))
 
-    def _build_command(self, nodes: Sequence[NodePlan], force: bool) -> Command:
+    def _build_command(self, nodes: Sequence[NodeRemovalPlan], force: bool) -> Command:
         request = replace(self.request, names=tuple(node.name for node in nodes))
         return request.build_command(**{**_collect_overrides(nodes), "force": force})
 
-    def _name_node(self, node: NodePlan, problem: Problem) -> Problem:
+    def _name_node(self, node: NodeRemovalPlan, problem: Problem) -> Problem:
         """Say which node a message is about, if there are several."""
         if self.request.single:
             return problem
         return Problem(problem.code, Hint(problem), node.name, prefix=f"node {node.name}: ")
 
 
-def _needs_force(node: NodePlan) -> bool:
+def _needs_force(node: NodeRemovalPlan) -> bool:
     return node.inventory.exists and node.inventory.host_report is None
 
 
-def _collect_overrides(nodes: Sequence[NodePlan]) -> dict[str, bool]:
+def _collect_overrides(nodes: Sequence[NodeRemovalPlan]) -> dict[str, bool]:
     overrides: dict[str, bool] = {}
     for node in nodes:
         for blocker in node.blockers:

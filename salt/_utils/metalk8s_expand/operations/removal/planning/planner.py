@@ -16,7 +16,7 @@ from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.operations.removal.planning.blockers import Blocker, BlockerCode
 from metalk8s_expand.operations.removal.planning.builder import build_removal_plan
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
-from metalk8s_expand.operations.removal.planning.node_plan import NodePlan
+from metalk8s_expand.operations.removal.planning.node_plan import NodeRemovalPlan
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
 from metalk8s_expand.operations.removal.request import RemovalRequest
 from metalk8s_expand.platform.clock import Clock, Pending, Wait, poll_until
@@ -90,7 +90,7 @@ def _find_leftover_learners(
     return learners.find_leftovers(settings, read_journal(cluster.kube), others)
 
 
-def _may_be_blocked_by_election(node: NodePlan) -> bool:
+def _may_be_blocked_by_election(node: NodeRemovalPlan) -> bool:
     lacks_quorum = any(blocker.code is BlockerCode.QUORUM for blocker in node.blockers)
     # API servers are not ready during an election either.
     lacks_api = bool(node.inventory.api_server_problems) and not node.inventory.other_masters

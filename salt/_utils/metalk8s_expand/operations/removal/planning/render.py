@@ -8,7 +8,7 @@ from metalk8s_expand.deployments.interface.traits import CLEAN_UP_LEARNER
 from metalk8s_expand.operations.removal.planning.schema import (
     BatchPlanData,
     GuardData,
-    NodePlanData,
+    NodeRemovalPlanData,
     RemovalPlanData,
     SinglePlanData,
 )
@@ -93,7 +93,7 @@ def render_removal_steps(plan: RemovalPlanData) -> list[Block]:
     return blocks + render_warnings(load_problems(plan["warnings"], plan["warning_details"]))
 
 
-def _list_nodes(plan: RemovalPlanData) -> list[NodePlanData]:
+def _list_nodes(plan: RemovalPlanData) -> list[NodeRemovalPlanData]:
     if "nodes" in plan:
         return plan["nodes"]
     return [plan]
@@ -126,7 +126,7 @@ def _render_batch(plan: BatchPlanData) -> list[Block]:
     ]
 
 
-def _describe_node(node: NodePlanData) -> Row:
+def _describe_node(node: NodeRemovalPlanData) -> Row:
     steps = ", ".join(step["name"] for step in node["steps"])
     return (", ".join(node["roles"]), steps or "none: it does not exist")
 

@@ -48,7 +48,7 @@ class FindingsData(TypedDict):
     unschedulable_pods: list[UnschedulablePod]
 
 
-class NodePlanData(FindingsData):
+class NodeRemovalPlanData(FindingsData):
     node: str
     roles: list[str]
     # Whether the operator has stated that the host is permanently off, so that it is not reset.
@@ -66,7 +66,7 @@ class SummaryData(FindingsData):
 
 
 @final
-class SinglePlanData(NodePlanData, SummaryData):
+class SinglePlanData(NodeRemovalPlanData, SummaryData):
     """The plan for one name."""
 
 
@@ -75,7 +75,7 @@ class BatchPlanData(SummaryData):
     """The plan for several names."""
 
     # In the order in which they leave.
-    nodes: list[NodePlanData]
+    nodes: list[NodeRemovalPlanData]
     max_parallel: int
 
 

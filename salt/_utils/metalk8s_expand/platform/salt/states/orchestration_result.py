@@ -69,7 +69,7 @@ _RawState = TypedDict(
 
 
 @dataclass(frozen=True)
-class State:
+class StateOutcome:
     """The outcome of one state of an orchestration."""
 
     name: str
@@ -117,7 +117,7 @@ def parse_state_event(data: object) -> str:
 
 def parse_states(
     job_return: object, is_node: Callable[[str], bool] = lambda minion: True
-) -> tuple[State, ...]:
+) -> tuple[StateOutcome, ...]:
     """Return the orchestration's own states in the order in which they ran.
 
     A successful state only lists the failures of minions that are nodes. A job for all minions also
@@ -344,8 +344,8 @@ def _build_failure(key: str, raw_state: _RawState, text: str, minion: str | None
 
 def _parse_state(
     key: str, raw_state: _RawState, is_node: Callable[[str], bool] = lambda minion: True
-) -> State:
-    """Convert Salt's result for one orchestration state into a ``State``.
+) -> StateOutcome:
+    """Convert Salt's result for one orchestration state into a ``StateOutcome``.
 
     The state counts as failed if Salt says so, or if the runner that it called returned a failure.
     """
@@ -375,7 +375,7 @@ def _parse_state(
         for minion, value in minion_returns.items()
         if any(find_minion_failures({minion: value})) and (not ok or is_node(minion))
     }
-    return State(
+    return StateOutcome(
         name=sanitize(raw_state.get("__id__") or default_name),
         ok=ok,
         elapsed=_parse_number(raw_state.get("duration")) / 1000,

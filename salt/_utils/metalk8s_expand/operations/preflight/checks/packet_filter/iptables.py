@@ -8,12 +8,12 @@ from collections.abc import Iterator, Sequence
 from metalk8s_expand.operations.preflight.checks.packet_filter.rules import (
     TCP_FLAGS,
     Chain,
-    Condition,
     Field,
     FlagsMatch,
     Match,
     Range,
     Rule,
+    RuleCondition,
     Table,
     Undecidable,
     Verdict,
@@ -97,7 +97,7 @@ def _parse_chains(lines: Sequence[str]) -> dict[str, Chain]:
 
 
 def _parse_rule(words: Sequence[str], chains: dict[str, str]) -> Rule:
-    conditions: list[Condition] = []
+    conditions: list[RuleCondition] = []
     for option, values, negated in _split_options(words):
         if option in ("-j", "-g"):
             # Any further options belong to the target.
@@ -135,7 +135,7 @@ def _parse_target(option: str, target: str, chains: dict[str, str]) -> Verdict:
     return VERDICTS.get(target, Verdict.UNKNOWN)
 
 
-def _parse_condition(option: str, values: Sequence[str], negated: bool) -> Condition:
+def _parse_condition(option: str, values: Sequence[str], negated: bool) -> RuleCondition:
     if option == "--tcp-flags":
         mask, expected = (TCP_FLAGS.intersection(flags.lower().split(",")) for flags in values)
         return FlagsMatch(mask, expected, negated)

@@ -12,12 +12,12 @@ from metalk8s_expand.operations.preflight.checks.packet_filter.rules import (
     PROTOCOLS,
     TCP_FLAGS,
     Chain,
-    Condition,
     Field,
     FlagsMatch,
     Match,
     Range,
     Rule,
+    RuleCondition,
     Table,
     Undecidable,
     Verdict,
@@ -125,7 +125,7 @@ def _parse_rule(statements: Sequence[Any], sets: Sets) -> Iterator[Rule]:
 
     This usually yields one Rule. A verdict map (``vmap``) adds one for each of its elements.
     """
-    conditions: list[Condition] = []
+    conditions: list[RuleCondition] = []
     fallback = Verdict.CONTINUE
     for statement in statements:
         [(kind, body)] = statement.items()
@@ -148,7 +148,7 @@ def _parse_rule(statements: Sequence[Any], sets: Sets) -> Iterator[Rule]:
     yield Rule(conditions, fallback)
 
 
-def _make_rule(conditions: Sequence[Condition], statement: Mapping[str, Any]) -> Rule:
+def _make_rule(conditions: Sequence[RuleCondition], statement: Mapping[str, Any]) -> Rule:
     [(kind, body)] = statement.items()
     if kind == "reject" and body and body.get("type") in ("icmp", "icmpv6"):
         # nft omits the condition on the IP version that the type of the response implies.
@@ -166,7 +166,7 @@ def _parse_xt_target(name: str) -> Verdict:
     return iptables.VERDICTS.get(name, Verdict.UNKNOWN)
 
 
-def _parse_match(left: Any, operator: str, right: Any, sets: Sets) -> list[Condition]:
+def _parse_match(left: Any, operator: str, right: Any, sets: Sets) -> list[RuleCondition]:
     name = _format_expression(left)
     if name == "tcp flags" or ("&" in left and _format_expression(left["&"][0]) == "tcp flags"):
         return [*_match_header("tcp"), _parse_flags(left, operator, right)]
@@ -189,7 +189,7 @@ def _format_expression(expression: Mapping[str, Any]) -> str:
     return f"{kind} {body['key']}" if kind in ("meta", "ct") else ""
 
 
-def _match_header(header: str) -> list[Condition]:
+def _match_header(header: str) -> list[RuleCondition]:
     """Return the conditions that a rule implies by referring to a protocol header.
 
     For example, "tcp dport 22" matches only TCP packets, so "tcp" gives a condition on the
@@ -200,7 +200,7 @@ def _match_header(header: str) -> list[Condition]:
     return [Match(Field.PROTOCOL, [parse_protocol(header)])] if header in PROTOCOLS else []
 
 
-def _parse_flags(left: Mapping[str, Any], operator: str, right: Any) -> Condition:
+def _parse_flags(left: Mapping[str, Any], operator: str, right: Any) -> RuleCondition:
     mask = _list_flags(left["&"][1]) if "&" in left else TCP_FLAGS
     flags = _list_flags(right)
     if mask is None or flags is None or operator not in ("==", "!=", "in"):

@@ -111,14 +111,14 @@ class FlagsMatch:
 
 
 # Its ``test`` returns whether a packet matches, or None if that cannot be decided.
-Condition = Match | FlagsMatch | Undecidable
+RuleCondition = Match | FlagsMatch | Undecidable
 
 
 @dataclass(frozen=True)
 class Rule:
     """A firewall rule, whose verdict applies to the packets that meet all of its conditions."""
 
-    conditions: Sequence[Condition]
+    conditions: Sequence[RuleCondition]
     verdict: Verdict
     # The chain of a jump or goto.
     target: str = ""
