@@ -1,12 +1,10 @@
-"""Implement ``report``, and list past runs for ``status`` and ``health``."""
+"""Implement ``report``: show the stored report of a run."""
 
 from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any
 
 from metalk8s_expand.cluster.config import arguments
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE
@@ -19,7 +17,6 @@ from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.reports import attempts
-from metalk8s_expand.runs.reports.history import HistoryEntry, summarize_run
 from metalk8s_expand.runs.reports.render import render_stored_report
 from metalk8s_expand.runs.reports.storage import save_html_report
 from metalk8s_expand.runs.reports.timeline import build_trace
@@ -61,12 +58,6 @@ def report(
         # Perfetto needs JSON, even if the operator did not pass --out=json.
         return json.dumps(trace) if ctx.renders_text else trace
     return ctx.render(render_stored_report, data, exit_code=False)
-
-
-def list_recent_runs(opts: Mapping[str, Any], limit: int) -> list[HistoryEntry]:
-    """Summarize the last ``limit`` finished runs, and the attempts since. The oldest is first."""
-    paths = attempts.index_latest(opts, limit)
-    return [summarize_run(run_id, cache.load_report(path)) for run_id, path in paths.items()]
 
 
 def _parse_format(value: object) -> ReportFormat:

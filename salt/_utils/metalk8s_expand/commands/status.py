@@ -28,7 +28,6 @@ from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.preparation import Preparation
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.commands.context import CommandContext, Result
-from metalk8s_expand.commands.report import list_recent_runs
 from metalk8s_expand.deployments.cluster_wide.saltenv_inspector import SaltenvInspector
 from metalk8s_expand.operations.queue.diagnosis import find_queue_problems
 from metalk8s_expand.operations.queue.store import list_requests
@@ -124,9 +123,8 @@ def status(
             outdated_proxies = proxies.outdated
             _add_problems(configuration, proxy_problems)
             saltenvs = get_saltenvs(observed)
-            by_node = read_certificates(
-                ctx.opts, ctx.cluster.minions(), list_deployed_nodes(observed), saltenvs, ctx.clock
-            )
+            deployed_names = list_deployed_nodes(observed)
+            by_node = read_certificates(ctx.cluster, deployed_names, saltenvs, ctx.clock)
             certificates = summarize_expiry(by_node, saltenvs)
         inspected_saltenvs = inspector.collect()
 
@@ -151,7 +149,7 @@ def status(
         "queue": list_requests(kube),
         # The IDs of earlier runs. "history" has their summaries, and "now" is the active run.
         "runs": list(attempts.index_latest(ctx.opts, MAX_RUN_IDS)),
-        "history": list_recent_runs(ctx.opts, MAX_HISTORY_ENTRIES),
+        "history": attempts.list_recent_runs(ctx.opts, MAX_HISTORY_ENTRIES),
         "now": current_run,
         "configuration": configuration,
         "saltenvs": inspected_saltenvs,

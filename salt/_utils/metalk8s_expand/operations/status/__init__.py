@@ -1,6 +1,6 @@
 """Read and render the results of ``status``, ``health`` and ``logs``.
 
 Start at ``reader``, which fetches the cluster's objects for ``overview`` to summarize.
-``commands/status.py`` and ``commands/health.py`` assemble the results that ``schema`` defines, and
-``render`` prints them.
+``health`` and ``commands/status.py`` assemble the results that ``schema`` defines, and ``render``
+prints them.
 """

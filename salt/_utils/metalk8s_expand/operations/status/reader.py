@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar, cast
+from typing import TypeVar, cast
 
 from metalk8s_expand.cluster.certificates.collection import collect_certificates
 from metalk8s_expand.cluster.certificates.expiry import CertificatesByNode, SaltenvsByNode
@@ -30,7 +30,6 @@ from metalk8s_expand.platform.kubernetes.kubeconfig import find_kubeconfig
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
-from metalk8s_expand.platform.salt.minions import Minions
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs.locking import rules
 from metalk8s_expand.runs.locking.holder import is_alive
@@ -132,15 +131,11 @@ def get_saltenvs(observed: Mapping[str, NodeObject]) -> SaltenvsByNode:
 
 
 def read_certificates(
-    opts: Mapping[str, Any],
-    minions: Minions,
-    names: Sequence[str],
-    saltenvs: SaltenvsByNode,
-    clock: Clock,
+    cluster: ClusterContext, names: Sequence[str], saltenvs: SaltenvsByNode, clock: Clock
 ) -> CertificatesByNode:
     """Read the certificates of the named nodes, and the Salt master's API client certificate."""
-    kubeconfig = find_kubeconfig(opts)
+    kubeconfig = find_kubeconfig(cluster.opts)
     return {
-        **collect_certificates(minions, names, saltenvs),
+        **collect_certificates(cluster.minions(), names, saltenvs),
         **inspect_master_certificate(kubeconfig.path, kubeconfig.context, clock),
     }

@@ -23,6 +23,7 @@ from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.runs.locking import holder
+from metalk8s_expand.runs.reports.history import HistoryEntry, summarize_run
 from metalk8s_expand.runs.reports.report import Report
 from metalk8s_expand.runs.reports.versions import Versions
 
@@ -127,6 +128,12 @@ def index_latest(opts: Mapping[str, Any], max_runs: int) -> dict[str, Path]:
 
 def index_all(opts: Mapping[str, Any]) -> dict[str, Path]:
     return _index_ended(_list_files(opts)) | cache.index_reports(opts)
+
+
+def list_recent_runs(opts: Mapping[str, Any], limit: int) -> list[HistoryEntry]:
+    """Summarize the last ``limit`` finished runs, and the attempts since. The oldest is first."""
+    paths = index_latest(opts, limit)
+    return [summarize_run(run_id, cache.load_report(path)) for run_id, path in paths.items()]
 
 
 def find_command(opts: Mapping[str, Any], run_id: str) -> str | None:
