@@ -88,22 +88,21 @@ def find_unfinished_deployments(
 
 def diagnose_nodes(
     cluster: ClusterContext,
+    snapshot: ClusterSnapshot,
     settings: Settings,
     nodes: Sequence[NodeSpec],
-    node_objects: Mapping[str, NodeObject],
-    members: Sequence[Member] | None,
     last_deployments: Mapping[str, LastDeployment],
     clock: Clock,
 ) -> dict[str, NodeDiagnosis]:
     """Return each deployed node's health problems and what would repair it, by node name.
 
     A repair is a reconnection of the minion, a new deployment, or a hint for the operator. This
-    pings the minions, and connects to unhealthy hosts over SSH. ``members`` are the etcd members,
-    or None if etcd was not queried. ``last_deployments`` has the deployments that were started but
-    never recorded as successful.
+    pings the minions, and connects to unhealthy hosts over SSH. ``last_deployments`` has the
+    deployments that were started but never recorded as successful.
     """
     if not nodes:
         return {}
+    node_objects, members = snapshot.nodes, snapshot.members
     ready = [node.name for node in nodes if not health.find_ready_problems(node_objects[node.name])]
     unresponsive_kubelets = find_unresponsive_kubelets(cluster.kube, ready, clock) if ready else {}
     # A host without a running kubelet may have been reinstalled. Deploying it would install the

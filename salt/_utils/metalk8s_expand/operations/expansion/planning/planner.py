@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
@@ -74,53 +74,21 @@ def compute_plan(
     """
     selected = settings.select_nodes(names)
     selected_names = None if names is None else [node.name for node in selected]
-    records = read_records(
-        cluster.kube, selected_names, cluster.kube.config_map(*LEGACY_CONFIG_MAP)
-    )
+    legacy = cluster.kube.config_map(*LEGACY_CONFIG_MAP)
+    records = read_records(cluster.kube, selected_names, legacy)
     observed = node_registration.RegisteredNodes(snapshot.nodes, *records)
-    deployed_names = {name for name, obj in snapshot.nodes.items() if health.is_deployed(obj)}
-    # A terminating Node is rejected anyway, so neither its host nor its minion is queried.
-    active = [
-        node for node in selected if not termination.is_terminating(snapshot.nodes.get(node.name))
-    ]
-    deployed = [node for node in active if node.name in deployed_names]
-    log.debug(
-        "planning %d nodes: %d deployed, %d new, %d terminating",
-        len(selected),
-        len(deployed),
-        len(active) - len(deployed),
-        len(selected) - len(active),
-    )
-
+    active, deployed = _classify_nodes(selected, snapshot.nodes)
     journal = read_journal(cluster.kube)
-    last_deployments = read_unfinished_deployments(
-        cluster, journal, [node.name for node in deployed]
-    )
-    if any(node.is_etcd for node in deployed):
-        raise_if_error(snapshot.etcd_error)
-    role_planner = RolePlanner(cluster, journal, snapshot.nodes)
-    as_deployed = [role_planner.omit_added_roles(node) for node in deployed]
-    conditions = diagnose_nodes(
-        cluster, settings, as_deployed, snapshot.nodes, snapshot.members, last_deployments, clock
-    )
-    for node in deployed:
-        conditions[node.name] = role_planner.add_role_change(node, conditions[node.name])
-    redeployed = []
-    redeployments = {}
-    if redeploy:
-        request = compute_digest({"nodes": sorted(node.name for node in selected)})
-        redeployments = {n.name: hash_request(settings, [n.name], request) for n in selected}
-        redeployed = [
-            name
-            for name, entry in (journal.redeploying if journal else {}).items()
-            if name in conditions and entry.belongs_to(redeployments[name], clock.now())
-            if _is_redeployed(entry, snapshot.nodes[name], conditions[name])
-            if name not in last_deployments or last_deployments[name].succeeded
-        ]
-        for name in conditions.keys() - redeployed:
-            conditions[name] = replace(conditions[name], redeploy=True)
+    last_deployments = read_unfinished_deployments(cluster, journal, [n.name for n in deployed])
+    stages = _Stages(cluster, snapshot, settings, clock, journal, last_deployments)
 
-    blockers = _find_blockers(cluster, snapshot, settings, journal, active, conditions)
+    conditions = stages.diagnose(deployed)
+    redeployments = _hash_redeployments(settings, selected) if redeploy else {}
+    redeployed = stages.list_redeployed(redeployments, conditions)
+    for name in (conditions.keys() & redeployments).difference(redeployed):
+        conditions[name] = replace(conditions[name], redeploy=True)
+
+    blockers = stages.find_blockers(active, conditions)
     blockers |= {name: observed.describe_record_error(name) for name in observed.record_errors}
     # The preflight looks for copies, together with the other faults of a host.
     joining = {node.name for node in active}
@@ -133,86 +101,193 @@ def compute_plan(
     for name, blocker in blockers.items():
         conditions[name] = replace(conditions.get(name, NodeDiagnosis()), blocker=blocker)
 
-    def get_traits(node: NodeSpec) -> Traits:
-        return get_installer(cluster, node).traits
-
+    get_traits = stages.get_traits
     draft = build_plan(settings, snapshot.nodes, names, conditions, observed.owned, get_traits)
-    nodes, warnings = _plan_deployments(cluster, snapshot, settings, draft.nodes, undeclared)
+    nodes, warnings = stages.plan_deployments(draft.nodes, undeclared)
     warnings += [each for each in survey.problems if each != blockers.get(each.node or "")]
     warnings += _describe_redeployed(redeployed)
     warnings += survey.warnings + _describe_undeclared_logins(deployed, draft, snapshot.nodes)
-    is_monitored = any(
-        get_traits(each.node).network_monitor for each in nodes if each.enters_service
-    )
-    cluster_nodes = list(snapshot.nodes.values()) if is_monitored else []
-    dead_names = dead_peers.find(cluster.kube, cluster_nodes, nodes)
+
     verified = {name: each.role_change.verified for name, each in conditions.items()}
-    plan = Plan(
+    plan = replace(
+        draft,
         nodes=nodes,
-        unchanged=draft.unchanged,
-        max_parallel=settings.max_parallel,
         late_failures=_find_late_failures(last_deployments, nodes, draft.unchanged),
-        unrecorded_successes=tuple(
-            name for name, last in last_deployments.items() if last.succeeded
-        ),
+        unrecorded_successes=tuple(n for n, last in last_deployments.items() if last.succeeded),
         verified_roles={name: roles for name, roles in verified.items() if roles},
-        pod_network=pod_network.observe(cluster_nodes, has_dead_peers=bool(dead_names)),
         allows_canary=settings.canary,
         redeployments=redeployments,
+        warnings=tuple(warnings),
     )
-
-    # These depend on the plan as a whole.
-    entering = [each.name for each in nodes if each.has_step(StepName.UNCORDON)]
-    warnings += _list_workload_warnings(cluster, snapshot, nodes, clock)
-    warnings += dead_peers.list_warnings(dead_names, plan.pod_network)
-    warnings += _list_pod_network_warnings(cluster, plan)
-    warnings += pod_subnets.predict_shortage(cluster.kube, snapshot.nodes.values(), entering)
+    plan = stages.predict_effects(plan)
     plan = limit_to_master_capacity(cluster, plan, plan.deploying)
     _log_plan(plan)
-    return replace(plan, warnings=tuple(warnings))
+    return plan
 
 
-def _list_workload_warnings(
-    cluster: ClusterContext, snapshot: ClusterSnapshot, nodes: Sequence[NodePlan], clock: Clock
-) -> list[Problem]:
-    """Warn about the Pods that the run stops, and about those that it would wait for in vain."""
-    updated = [each for each in nodes if each.is_deployed and each.changes_node]
-    updates = [PlannedUpdate(each.node, each.changes, each.drains_node) for each in updated]
-    new_names = [each.name for each in nodes if each.steps and not each.is_registered]
-    return [
-        *predict_evictions(cluster.kube, updates, snapshot.nodes, clock),
-        *predict_remaining_pods(cluster.kube, new_names, snapshot.removed, clock),
-    ]
+@dataclass(frozen=True)
+class _Stages:
+    """The stages of ``compute_plan``, in their order, and the data that they share."""
+
+    cluster: ClusterContext
+    snapshot: ClusterSnapshot
+    settings: Settings
+    clock: Clock
+    journal: JournalRecord | None
+    last_deployments: Mapping[str, LastDeployment]
+
+    def diagnose(self, deployed: Sequence[NodeSpec]) -> dict[str, NodeDiagnosis]:
+        """Return each deployed node's health problems, and how its roles change."""
+        if any(node.is_etcd for node in deployed):
+            raise_if_error(self.snapshot.etcd_error)
+        role_planner = RolePlanner(self.cluster, self.journal, self.snapshot.nodes)
+        nodes = [role_planner.omit_added_roles(node) for node in deployed]
+        found = diagnose_nodes(
+            self.cluster, self.snapshot, self.settings, nodes, self.last_deployments, self.clock
+        )
+        return {n.name: role_planner.add_role_change(n, found[n.name]) for n in deployed}
+
+    def list_redeployed(
+        self, requests: Mapping[str, str], conditions: Mapping[str, NodeDiagnosis]
+    ) -> list[str]:
+        """Return the nodes that an unfinished run of the same request has deployed again."""
+        return [
+            name
+            for name, entry in (self.journal.redeploying if self.journal else {}).items()
+            if name in conditions and entry.belongs_to(requests.get(name), self.clock.now())
+            if _is_redeployed(entry, self.snapshot.nodes[name], conditions[name])
+            if name not in self.last_deployments or self.last_deployments[name].succeeded
+        ]
+
+    def find_blockers(
+        self, active: Sequence[NodeSpec], conditions: Mapping[str, NodeDiagnosis]
+    ) -> dict[str, Problem]:
+        """Return why nodes must be rejected. ``conditions`` has the deployed ones."""
+        cluster, snapshot = self.cluster, self.snapshot
+        deployed = [node for node in active if node.name in conditions]
+        new = [node for node in active if node.name not in conditions]
+        # Any node may have a member, whatever its entry and its Node say.
+        members = snapshot.members or ()
+        blockers = verification.find_broken_members(cluster, snapshot, active, self.settings.nodes)
+        blockers |= find_interrupted_upgrades(cluster, snapshot, deployed, conditions)
+        blockers |= {
+            node.name: problem
+            for node in active
+            if (problem := find_unlabeled_member(node, snapshot.nodes.get(node.name), members))
+        }
+        blockers |= host_conflicts.find_unwiped_hosts(
+            self.journal, [node for node in active if node.name != snapshot.removed]
+        )
+        blockers |= host_conflicts.find_voter_conflicts(cluster, new, members)
+        blockers |= host_conflicts.find_address_conflicts(
+            cluster, self.settings, new, snapshot.nodes.values()
+        )
+        return blockers
+
+    def get_traits(self, node: NodeSpec) -> Traits:
+        return get_installer(self.cluster, node).traits
+
+    def plan_deployments(
+        self, drafts: Sequence[NodePlan], undeclared: Collection[str]
+    ) -> tuple[tuple[NodePlan, ...], list[Problem]]:
+        """Decide whether and how each node can be deployed. Return their plans and warnings."""
+        cluster, snapshot, settings = self.cluster, self.snapshot, self.settings
+        changing = [each.node for each in drafts if each.changes_node]
+        mismatched = cluster_checks.find_version_blockers(cluster, snapshot, settings, changing)
+        deploying = [
+            each.node
+            for each in drafts
+            if each.has_step(StepName.DEPLOY) and each.name not in mismatched
+        ]
+        misdeclared: dict[str, Text | Problem] = {
+            **find_role_blockers(cluster.files, changing),
+            **cluster_checks.find_saltenv_blockers(cluster.files, deploying),
+        }
+        supported = [node for node in deploying if node.name not in misdeclared]
+        planned = self._plan_adjustments(supported)
+        rejected = {*mismatched, *misdeclared, *planned.blockers}
+        accepted = [each for each in drafts if each.name not in rejected]
+        hosts = inspect_new_hosts(cluster, snapshot, accepted)
+
+        def complete(draft: NodePlan) -> NodePlan:
+            name = draft.name
+            if name in mismatched:
+                return draft.reject(mismatched[name])
+            if name in misdeclared:
+                return draft.reject(misdeclared[name], is_misdeclared=True)
+            adjusted = replace(draft, adjustments=planned.adjustments.get(name, Adjustments()))
+            if name in planned.blockers:
+                return adjusted.reject(planned.blockers[name])
+            return hosts.add_preparation(adjusted, is_in_pillar=name not in undeclared)
+
+        node_plans = tuple(map(complete, drafts))
+        warnings = [*planned.warnings, *hosts.list_warnings(node_plans)]
+        registering = [each.node for each in node_plans if each.changes_node]
+        for installer, group in group_by_installer(cluster, registering).items():
+            warnings += installer.predict_side_effects(cluster, group, snapshot.nodes)
+        return node_plans, warnings
+
+    def _plan_adjustments(self, nodes: Sequence[NodeSpec]) -> AdjustmentPlan:
+        adjustments: dict[str, Adjustments] = {}
+        blockers: dict[str, Text] = {}
+        warnings: list[Problem] = []
+        members = self.snapshot.members or ()
+        for installer, group in group_by_installer(self.cluster, nodes).items():
+            planned = installer.plan_adjustments(self.cluster, self.settings, group, members)
+            adjustments.update(planned.adjustments)
+            blockers.update(planned.blockers)
+            warnings += planned.warnings
+        return AdjustmentPlan(adjustments, blockers, warnings)
+
+    def predict_effects(self, plan: Plan) -> Plan:
+        """Add the state of the Pod network, and the warnings that depend on the whole plan."""
+        kube, node_objects = self.cluster.kube, list(self.snapshot.nodes.values())
+        starting = [each.node for each in plan.nodes if each.enters_service]
+        is_monitored = any(self.get_traits(node).network_monitor for node in starting)
+        monitored = node_objects if is_monitored else []
+        dead_names = dead_peers.find(kube, monitored, plan.nodes)
+        network = pod_network.observe(monitored, has_dead_peers=bool(dead_names))
+        plan = replace(plan, pod_network=network)
+        entering = [each.name for each in plan.nodes if each.has_step(StepName.UNCORDON)]
+        warnings = self._list_workload_warnings(plan.nodes)
+        warnings += dead_peers.list_warnings(dead_names, network)
+        warnings += _list_pod_network_warnings(self.cluster, plan)
+        warnings += pod_subnets.predict_shortage(kube, node_objects, entering)
+        return replace(plan, warnings=(*plan.warnings, *warnings))
+
+    def _list_workload_warnings(self, nodes: Sequence[NodePlan]) -> list[Problem]:
+        """Warn about the Pods that the run stops, and those that it would wait for in vain."""
+        updated = [each for each in nodes if each.is_deployed and each.changes_node]
+        updates = [PlannedUpdate(each.node, each.changes, each.drains_node) for each in updated]
+        new_names = [each.name for each in nodes if each.steps and not each.is_registered]
+        return [
+            *predict_evictions(self.cluster.kube, updates, self.snapshot.nodes, self.clock),
+            *predict_remaining_pods(
+                self.cluster.kube, new_names, self.snapshot.removed, self.clock
+            ),
+        ]
 
 
-def _find_blockers(
-    cluster: ClusterContext,
-    snapshot: ClusterSnapshot,
-    settings: Settings,
-    journal: JournalRecord | None,
-    active: Sequence[NodeSpec],
-    conditions: Mapping[str, NodeDiagnosis],
-) -> dict[str, Problem]:
-    """Return why nodes must be rejected. ``conditions`` has the deployed ones."""
-    deployed = [node for node in active if node.name in conditions]
-    new = [node for node in active if node.name not in conditions]
-    # Any node may have a member, whatever its entry and its Node say.
-    members = snapshot.members or ()
-    blockers = verification.find_broken_members(cluster, snapshot, active, settings.nodes)
-    blockers |= find_interrupted_upgrades(cluster, snapshot, deployed, conditions)
-    blockers |= {
-        node.name: problem
-        for node in active
-        if (problem := find_unlabeled_member(node, snapshot.nodes.get(node.name), members))
-    }
-    blockers |= host_conflicts.find_unwiped_hosts(
-        journal, [node for node in active if node.name != snapshot.removed]
+def _classify_nodes(
+    selected: Sequence[NodeSpec], node_objects: Mapping[str, NodeObject]
+) -> tuple[list[NodeSpec], list[NodeSpec]]:
+    """Return the nodes that are not terminating, and those of them that are deployed."""
+    # A terminating Node is rejected anyway, so neither its host nor its minion is queried.
+    active = [n for n in selected if not termination.is_terminating(node_objects.get(n.name))]
+    deployed = [node for node in active if health.is_deployed(node_objects.get(node.name, {}))]
+    log.debug(
+        "planning %d nodes: %d deployed, %d new, %d terminating",
+        len(selected),
+        len(deployed),
+        len(active) - len(deployed),
+        len(selected) - len(active),
     )
-    blockers |= host_conflicts.find_voter_conflicts(cluster, new, members)
-    blockers |= host_conflicts.find_address_conflicts(
-        cluster, settings, new, snapshot.nodes.values()
-    )
-    return blockers
+    return active, deployed
+
+
+def _hash_redeployments(settings: Settings, nodes: Sequence[NodeSpec]) -> dict[str, str]:
+    request = compute_digest({"nodes": sorted(node.name for node in nodes)})
+    return {node.name: hash_request(settings, [node.name], request) for node in nodes}
 
 
 def _is_redeployed(entry: Redeployment, node_obj: NodeObject, condition: NodeDiagnosis) -> bool:
@@ -246,67 +321,6 @@ def _describe_undeclared_logins(
         build_command("declare"),
     )
     return [Problem("ssh-settings-undeclared", message)]
-
-
-def _plan_deployments(
-    cluster: ClusterContext,
-    snapshot: ClusterSnapshot,
-    settings: Settings,
-    drafts: Sequence[NodePlan],
-    undeclared: Collection[str],
-) -> tuple[tuple[NodePlan, ...], list[Problem]]:
-    """Decide whether and how each node can be deployed. Return their plans, and any warnings."""
-    changing = [each.node for each in drafts if each.changes_node]
-    mismatched = cluster_checks.find_version_blockers(cluster, snapshot, settings, changing)
-    deploying = [
-        each.node
-        for each in drafts
-        if each.has_step(StepName.DEPLOY) and each.name not in mismatched
-    ]
-    misdeclared: dict[str, Text | Problem] = {
-        **find_role_blockers(cluster.files, changing),
-        **cluster_checks.find_saltenv_blockers(cluster.files, deploying),
-    }
-    supported = [node for node in deploying if node.name not in misdeclared]
-    planned = _plan_adjustments(cluster, snapshot, settings, supported)
-    rejected = {*mismatched, *misdeclared, *planned.blockers}
-    accepted = [each for each in drafts if each.name not in rejected]
-    hosts = inspect_new_hosts(cluster, snapshot, accepted)
-
-    def complete(draft: NodePlan) -> NodePlan:
-        name = draft.name
-        if name in mismatched:
-            return draft.reject(mismatched[name])
-        if name in misdeclared:
-            return draft.reject(misdeclared[name], is_misdeclared=True)
-        adjusted = replace(draft, adjustments=planned.adjustments.get(name, Adjustments()))
-        if name in planned.blockers:
-            return adjusted.reject(planned.blockers[name])
-        return hosts.add_preparation(adjusted, is_in_pillar=name not in undeclared)
-
-    node_plans = tuple(map(complete, drafts))
-    warnings = [*planned.warnings, *hosts.list_warnings(node_plans)]
-    registering = [each.node for each in node_plans if each.changes_node]
-    for installer, group in group_by_installer(cluster, registering).items():
-        warnings += installer.predict_side_effects(cluster, group, snapshot.nodes)
-    return node_plans, warnings
-
-
-def _plan_adjustments(
-    cluster: ClusterContext,
-    snapshot: ClusterSnapshot,
-    settings: Settings,
-    nodes: Sequence[NodeSpec],
-) -> AdjustmentPlan:
-    adjustments: dict[str, Adjustments] = {}
-    blockers: dict[str, Text] = {}
-    warnings: list[Problem] = []
-    for installer, group in group_by_installer(cluster, nodes).items():
-        planned = installer.plan_adjustments(cluster, settings, group, snapshot.members or ())
-        adjustments.update(planned.adjustments)
-        blockers.update(planned.blockers)
-        warnings += planned.warnings
-    return AdjustmentPlan(adjustments, blockers, warnings)
 
 
 def _list_pod_network_warnings(cluster: ClusterContext, plan: Plan) -> list[Problem]:
