@@ -124,6 +124,10 @@ def find_ready_problems(node_obj: NodeObject | PodObject) -> list[Problem]:
     return [describe_node("node-not-ready", get_name(node_obj), f"is not Ready: {reason}")]
 
 
+def list_ready_names(nodes: Iterable[NodeObject]) -> list[str]:
+    return [get_name(node_obj) for node_obj in nodes if not find_ready_problems(node_obj)]
+
+
 def find_blocking_conditions(
     node_obj: NodeObject, advice: Mapping[str, Text] = BLOCKING_CONDITIONS
 ) -> list[Problem]:

@@ -174,7 +174,8 @@ def inspect(
         return Proxies()
     # MetalK8s still lists the API server of a terminating Node, but its own proxy is left alone.
     nodes = _select_maintained(all_nodes)
-    selected = [name for name in _list_ready(nodes) if only is None or name in only]
+    ready = health.list_ready_names(nodes.values())
+    selected = [name for name in ready if only is None or name in only]
     # Right after a deployment, a minion may be too busy to respond within Salt's usual timeout.
     responses = read_states(cluster.minions(), selected, waits_if_silent=bool(new_masters))
     return Proxies(
@@ -250,10 +251,6 @@ def _select_maintained(nodes: NodesByName) -> dict[str, NodeObject]:
     }
 
 
-def _list_ready(nodes: NodesByName) -> list[str]:
-    return [name for name, node_obj in nodes.items() if not health.find_ready_problems(node_obj)]
-
-
 def _list_api_servers(nodes: NodesByName) -> frozenset[str]:
     """Return the host:port of each master, using its SSH host if it has no InternalIP yet."""
     addresses = [
@@ -286,7 +283,7 @@ def _list_ready_api_servers(
 def prefetch_states(cluster: ClusterContext) -> None:
     """Let the minions read their proxies now, for a later ``inspect``."""
     nodes = _select_maintained(_list_metalk8s_nodes(cluster))
-    cluster.minions().prefetch(_list_ready(nodes), READ_FUNCTION)
+    cluster.minions().prefetch(health.list_ready_names(nodes.values()), READ_FUNCTION)
 
 
 def read_states(

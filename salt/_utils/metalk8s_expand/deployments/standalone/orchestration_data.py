@@ -82,9 +82,7 @@ def build_deployment_data(
     nodes = cluster.kube.nodes()
     last_heartbeat = read_renewal(cluster.kube, name)
     node_roles = [role for role in (roles.ETCD, roles.MASTER) if role in node.roles]
-    proxies = []
-    if roles.MASTER in node.roles:
-        proxies = [get_name(other) for other in nodes if not health.find_ready_problems(other)]
+    proxies = health.list_ready_names(nodes) if roles.MASTER in node.roles else []
     return {
         "ca_server": _find_ca_server(nodes),
         "roles": [f"metalk8s.roles.{role}" for role in node_roles],

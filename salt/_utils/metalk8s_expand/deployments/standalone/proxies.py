@@ -194,7 +194,7 @@ def _find_stale_self_registered(cluster: ClusterContext) -> list[NodeObject]:
 
 def select_reachable(cluster: ClusterContext, nodes: Iterable[NodeObject]) -> list[str]:
     """Return the names of the Nodes that are Ready and whose minion responds."""
-    ready = [get_name(node_obj) for node_obj in nodes if not health.find_ready_problems(node_obj)]
+    ready = health.list_ready_names(nodes)
     returns = cluster.minions().run_job(ready, minions.PING, []) if ready else {}
     return [name for name in ready if name in returns]
 
@@ -213,7 +213,7 @@ def _read_servers(
     cluster: ClusterContext, nodes: Iterable[NodeObject]
 ) -> dict[str, Mapping[str, object]]:
     """Return what the proxy of each reachable node lists: the endpoints by master."""
-    ready = [get_name(node_obj) for node_obj in nodes if not health.find_ready_problems(node_obj)]
+    ready = health.list_ready_names(nodes)
     if not ready:
         return {}
     returns = cluster.minions().run_job(ready, LIST_SERVERS_FUNCTION, [], RESPONSE_TIMEOUT_S)
