@@ -119,9 +119,6 @@ class Change:
         if self.found is not None:
             object.__setattr__(self, "found", sanitize(self.found))
 
-    def as_dict(self) -> dict[str, str | None]:
-        return {"path": self.path, "found": self.found, "wanted": self.wanted}
-
 
 def build_manifest(node: NodeSpec) -> NodeObject:
     """Build a node's Node manifest, with the same fields as MetalK8s's template for new Nodes.

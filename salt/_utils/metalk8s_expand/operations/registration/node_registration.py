@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any
 
 from metalk8s_expand.cluster.context import ClusterContext
@@ -165,14 +165,14 @@ def _try_register(
         is_record_outdated = False
         blocker = None
     else:
-        changes = [change.as_dict() for change in manifest.find_drift(node, node_obj, owned)]
+        changes = [asdict(change) for change in manifest.find_drift(node, node_obj, owned)]
         is_record_outdated = ownership_record.is_outdated(node, node_obj, owned)
         blocker = _find_patch_blocker(node, node_obj, changes, added_roles)
         if manifest.is_self_registered(node_obj) and not is_cordoned(node_obj):
-            changes.append(manifest.Change("spec.unschedulable", None, "true").as_dict())
+            changes.append(asdict(manifest.Change("spec.unschedulable", None, "true")))
     if is_proxy_stale:
         label = manifest.Change(f"metadata.labels[{manifest.STALE_PROXY_LABEL}]", None, "true")
-        changes.append(label.as_dict())
+        changes.append(asdict(label))
     log.debug("Node %s: %d changes needed (dry run: %s)", node.name, len(changes), test)
     if (changes or is_record_outdated) and blocker is None and not test:
         _apply(kube, node, node_obj, owned, shared, is_proxy_stale)
@@ -263,7 +263,7 @@ def uncordon(kube: Kube, name: str, test: bool = False, declared: NodeSpec | Non
             if was_cordoned_by_us:
                 patch["spec"] = {"unschedulable": None}
             log.debug("Node %s: removing our cordon mark (uncordon: %s)", name, was_cordoned_by_us)
-            _ensure_node_exists(kube.merge_patch_node(name, patch), name)
+            ensure_node_exists(kube.merge_patch_node(name, patch), name)
         return was_cordoned_by_us
 
     return retry_on_conflict(attempt, _limit_attempts(name))
@@ -333,13 +333,13 @@ def _patch_node(
     if taint_operations:
         uid_test = {"op": "test", "path": "/metadata/uid", "value": uid}
         patched = kube.json_patch_node(node.name, [uid_test, *taint_operations])
-        _ensure_node_exists(patched, node.name)
+        ensure_node_exists(patched, node.name)
         termination.ensure_not_terminating(patched, "register", node)
     merge_patch = manifest.build_merge_patch(node, node_obj, owned, is_proxy_stale)
     if merge_patch:
         metadata = {"uid": uid, **merge_patch["metadata"]}
         patched = kube.merge_patch_node(node.name, {"metadata": metadata})
-        _ensure_node_exists(patched, node.name)
+        ensure_node_exists(patched, node.name)
         termination.ensure_not_terminating(patched, "register", node)
 
 
@@ -352,10 +352,10 @@ def _build_preconditions(node_obj: NodeObject) -> dict[str, str]:
     return {key: metadata[key] for key in ("uid", "resourceVersion") if key in metadata}
 
 
-def _ensure_node_exists(response: NodeObject | None, name: str) -> None:
+def ensure_node_exists(response: NodeObject | None, name: str) -> None:
     """Raise ConflictError if the response to a patch is None, meaning that the Node was deleted.
 
-    The error makes the caller retry, which recreates the Node or finds nothing to uncordon.
+    The error is retryable: the next attempt recreates the Node, or finds nothing to change.
     """
     if response is None:
         raise ConflictError(

@@ -8,8 +8,9 @@ from typing import cast
 
 from metalk8s_expand.cluster.nodes.drain_rules import Claim
 from metalk8s_expand.cluster.workloads import owners
+from metalk8s_expand.operations.registration.node_registration import ensure_node_exists
 from metalk8s_expand.operations.removal.drain.volumes import PersistentVolumeObject
-from metalk8s_expand.platform.errors import ConflictError, UnreachableError
+from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.client import Kube, drop_managed_fields, explain_forbidden
 from metalk8s_expand.platform.kubernetes.types import PodObject
 
@@ -76,10 +77,4 @@ def cordon(kube: Kube, name: str, uid: str, annotations: Mapping[str, str]) -> N
         "metadata": {"uid": uid, "annotations": dict(annotations)},
         "spec": {"unschedulable": True},
     }
-    if kube.merge_patch_node(name, patch) is None:
-        raise ConflictError(
-            "the Node was deleted at the same time",
-            code="node-deleted",
-            node=name,
-            hint="run the same command again",
-        )
+    ensure_node_exists(kube.merge_patch_node(name, patch), name)
