@@ -227,8 +227,6 @@ def build_etcd_client(
     """Return a client for the etcd Nodes among ``nodes``, or None if none has an InternalIP."""
     urls = []
     for node_obj in nodes:
-        if roles.format_label_key(roles.ETCD) not in get_labels(node_obj):
-            continue
-        if address := get_internal_ip(node_obj):
+        if roles.has_role(node_obj, roles.ETCD) and (address := get_internal_ip(node_obj)):
             urls.append(format_client_url(address))
     return Etcd(urls, credentials) if urls else None

@@ -20,7 +20,6 @@ from metalk8s_expand.operations.removal.planning.render import render_removal_pl
 from metalk8s_expand.operations.removal.request import MAX_NODES, RemovalRequest
 from metalk8s_expand.platform.errors import raise_if_error
 from metalk8s_expand.platform.hints import Command
-from metalk8s_expand.platform.kubernetes.metadata import get_labels
 from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.options import parse_options
@@ -94,4 +93,4 @@ def _may_have_etcd_role(ctx: CommandContext, settings: Settings, name: str) -> b
         return True
     node = ctx.cluster.kube.node(name)
     # Without a Node, assume that there is a member: only a later query to etcd can tell.
-    return node is None or roles.format_label_key(roles.ETCD) in get_labels(node)
+    return node is None or roles.has_role(node, roles.ETCD)

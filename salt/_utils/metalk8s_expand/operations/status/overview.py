@@ -159,8 +159,7 @@ def summarize_api_servers(
 
     An API server that stops is removed from the endpoints within about fifteen seconds.
     """
-    master_label = roles.format_label_key(roles.MASTER)
-    masters = [node for node in nodes if master_label in get_labels(node)]
+    masters = [node for node in nodes if roles.has_role(node, roles.MASTER)]
     summary = ApiServersSummary(total=len(masters), answering=[], missing=[], unknown=None)
     if isinstance(endpoints, Unknown):
         summary["unknown"] = endpoints.cause
@@ -192,8 +191,7 @@ def summarize_dns(dns: Dns | Unknown) -> DnsSummary:
 
 def _is_serving(pod: PodObject) -> bool:
     """Return whether a Pod is Ready and not being deleted."""
-    metadata = pod.get("metadata") or {}
-    return not metadata.get("deletionTimestamp") and not health.find_ready_problems(pod)
+    return not termination.is_terminating(pod) and not health.find_ready_problems(pod)
 
 
 def summarize_lock(lease: Lease | Unknown | None, is_holder_alive: bool) -> LockSummary:
