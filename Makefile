@@ -36,14 +36,14 @@ RUN_BY_TEST = $(call parallel,3) --dist worksteal
 RUN_BY_FILE = $(call parallel,4) --dist loadfile
 IN_TEST := not slow and not full
 IN_TEST_SLOW := slow and not full
-UNIT_TESTS := --ignore=tests/process/release tests/process tests/unit
+UNIT_TESTS := --ignore=tests/process/release tests/process tests/scenarios tests/unit
 # These plugins do work for every test, and no unit or process test uses them.
 UNUSED_PLUGINS := skip-markers salt-factories salt-factories-loader-mock salt-factories-markers
 QUICK := --hypothesis-profile=quick $(UNUSED_PLUGINS:%=-p no:%)
 COVERAGE := --cov=metalk8s_expand --cov-branch --cov-report=
 # With this seed, the bootstrap node (Salt master, runner and only etcd member) loses power during a deployment.
 CHAOS_SEED := 70
-SEARCHES := tests/unit/simulation/test_searches.py
+SEARCHES := tests/scenarios/test_searches.py
 OLD_IMITATION := tests/lab/test_metalk8s_133.py
 # The tests to run for each Salt version. `make test-slow` runs a subset on the newest: the loader, exit codes,
 # orchestrations and the archive, which the services suite therefore skips.
@@ -84,7 +84,7 @@ demo: ## Start a one-node cluster on this machine and expand it to five nodes (r
 # Each worker collects all tests, so more workers than cores would only add work.
 check: lint ## Run the linters, the type checker and the fast unit tests
 	tests/sandbox $(PYTEST) -m "$(IN_TEST) and not heavy" $(QUICK) \
-		--numprocesses logical --maxprocesses 4 --dist worksteal tests/unit
+		--numprocesses logical --maxprocesses 4 --dist worksteal tests/scenarios tests/unit
 
 test: lab-check ## Run the tests that every change must pass, with one cluster, as CI does (root)
 	@exec python3 -m tests.suites --logs build/test-logs $(TEST_SUITES)

@@ -1,4 +1,4 @@
-"""Refuse connections that leave loopback, in unit and process tests and each Python that they start.
+"""Refuse connections that leave loopback, in unit, scenario and process tests and each Python they start.
 
 Python imports this file at its start, because ``tests/unit/conftest.py`` puts its directory on PYTHONPATH.
 Programs that are not Python are not guarded, nor are Salt's sockets of ZeroMQ.
@@ -11,7 +11,7 @@ import socket
 # The methods that take an address, and its position in their arguments.
 SENDERS = {"connect": 0, "connect_ex": 0, "sendto": -1, "sendmsg": 3}
 # pytest names the test in the environment.
-GUARDED = ("tests/unit/", "tests/process/")
+GUARDED = ("tests/unit/", "tests/scenarios/", "tests/process/")
 
 
 class LeavesLoopbackError(RuntimeError):
