@@ -11,15 +11,25 @@ import pytest
 
 from tests.extension import ROOT
 
-FIRST = "211ce0a"
 # The commit of each release that introduced a stored format, oldest first.
-RELEASES = (FIRST, "b8444001", "6f47812a", "9143b68a", "604795ca", "6518b02c")
+COMMITS = {
+    # Both call themselves 0.1.0. One precedes that release, and the other follows it.
+    "0.1.0-pre": "211ce0a",
+    "0.1.0-post": "b8444001",
+    "0.2.0": "6f47812a",
+    "0.3.0": "9143b68a",
+    "0.4.0": "604795ca",
+    "0.5.0": "6518b02c",
+}
+VERSIONS = tuple(COMMITS)
+FIRST, *_, LATEST = VERSIONS
 # One directory for each release, with what it offered and stored.
 CONTRACTS = ROOT / "tests" / "contract"
 
 
-def lay_out(directory: Path, commit: str) -> Path:
+def lay_out(directory: Path, version: str) -> Path:
     """Write the source of a release to a directory, and return the archive that it builds."""
+    commit = COMMITS[version]
     source = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=False)
     if source.returncode:
         pytest.skip(f"this clone does not have the commit {commit}")

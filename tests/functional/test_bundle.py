@@ -238,13 +238,13 @@ def option(host: BootstrapHost, key: str) -> object:
     return json.loads(host.salt_run("--out=json", "config.get", key).stdout)
 
 
-def extract_release(host: BootstrapHost, directory: Path, commit: str) -> str:
-    """Build and extract the archive of an earlier commit. Return the path of its installer."""
-    archive = releases.lay_out(directory, commit)
+def extract_release(host: BootstrapHost, directory: Path, version: str) -> str:
+    """Build and extract the archive of an earlier release. Return the path of its installer."""
+    archive = releases.lay_out(directory, version)
     shutil.copy(archive, host.path("/root/earlier.tar.gz"))
-    host.path(f"/root/{commit}").mkdir()
-    host.run("tar", "xf", "/root/earlier.tar.gz", "-C", f"/root/{commit}")
-    return f"/root/{commit}/{archive.name.removesuffix('.tar.gz')}/install"
+    host.path(f"/root/{version}").mkdir()
+    host.run("tar", "xf", "/root/earlier.tar.gz", "-C", f"/root/{version}")
+    return f"/root/{version}/{archive.name.removesuffix('.tar.gz')}/install"
 
 
 def call_minion(host: BootstrapHost, *arguments: str) -> Any:
@@ -257,7 +257,7 @@ def call_minion(host: BootstrapHost, *arguments: str) -> Any:
 def test_upgrade_replaces_the_library_of_a_running_minion(
     host: BootstrapHost, tmp_path: Path
 ) -> None:
-    earlier = extract_release(host, tmp_path, "6f47812a")
+    earlier = extract_release(host, tmp_path, "0.2.0")
     assert "is installed" in host.run(earlier, timeout=900).stdout
     states = call_minion(host, "sys.list_state_functions", "metalk8s_expand*")
     facts = call_minion(host, "metalk8s_expand_host.probe")
@@ -287,7 +287,7 @@ def test_previous_release_can_be_installed_again(host: BootstrapHost, tmp_path: 
     pillar = read_master_pillar(host)
     [_, current] = roots(host)[f"metalk8s-{VERSION}"]
 
-    previous = extract_release(host, tmp_path, "9143b68a")
+    previous = extract_release(host, tmp_path, "0.3.0")
     assert "is installed" in host.run(previous, timeout=900).stdout
 
     assert not host.path(current).exists()
@@ -301,7 +301,7 @@ def test_previous_release_can_be_installed_again(host: BootstrapHost, tmp_path: 
 def test_upgrade_repairs_a_pillar_that_the_declaration_has_broken(
     host: BootstrapHost, tmp_path: Path
 ) -> None:
-    unguarded = extract_release(host, tmp_path, "b8444001")
+    unguarded = extract_release(host, tmp_path, "0.1.0-post")
     assert "is installed" in host.run(unguarded, timeout=900).stdout
     host.path(f"{PILLAR}/metalk8s_expand.sls").write_text(VALID + NODE)
     assert "_errors" in read_master_pillar(host)

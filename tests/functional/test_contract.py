@@ -1,8 +1,8 @@
 """Everything that an earlier release offered is still there: a release may only add to it.
 
-``tests/contract/COMMIT/interface.json`` lists the interface of a release as Salt's loader sees it:
+``tests/contract/VERSION/interface.json`` lists the interface of a release as Salt's loader sees it:
 functions and their arguments, pillar keys, SLS, errors with their exit codes, and the values that
-programs compare with. ``RECORD_CONTRACT=COMMIT`` records the current interface under that name.
+programs compare with. ``RECORD_CONTRACT=VERSION`` records the current interface under that name.
 """
 
 from __future__ import annotations
@@ -103,8 +103,8 @@ def current(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
         "ssh_causes": sorted(HINTS),
         "steps": sorted(name.value for name in StepName),
     }
-    if commit := os.environ.get("RECORD_CONTRACT"):
-        path = releases.CONTRACTS / commit / "interface.json"
+    if version := os.environ.get("RECORD_CONTRACT"):
+        path = releases.CONTRACTS / version / "interface.json"
         path.parent.mkdir(exist_ok=True)
         path.write_text(json.dumps(interface, indent=1, sort_keys=True) + "\n")
     return interface
@@ -130,7 +130,7 @@ def list_keys(
         yield from list_keys(part, known, path)
 
 
-@pytest.fixture(params=releases.RELEASES)
+@pytest.fixture(params=releases.VERSIONS)
 def released(request: pytest.FixtureRequest) -> dict[str, Any]:
     """Return the interface of an earlier release."""
     return json.loads((releases.CONTRACTS / request.param / "interface.json").read_text())
@@ -171,9 +171,7 @@ def test_pillar_keys_and_sls_still_exist(
 
 
 def test_values_that_programs_compare_with_still_exist(current: dict[str, Any]) -> None:
-    released = json.loads(
-        (releases.CONTRACTS / releases.RELEASES[-1] / "interface.json").read_text()
-    )
+    released = json.loads((releases.CONTRACTS / releases.LATEST / "interface.json").read_text())
     missing = {
         kind: set(values) - set(current["values"][kind])
         for kind, values in released["values"].items()

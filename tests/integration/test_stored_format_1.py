@@ -1,7 +1,7 @@
 """Load the data that the first release stored.
 
 It covers the lock, journal, queue, reports, plans and the labels that registrations set.
-``tests/contract/211ce0a/stored`` comes from a lab cluster on which a run was killed.
+``tests/contract/0.1.0-pre/stored`` comes from a lab cluster on which a run was killed.
 """
 
 from __future__ import annotations
@@ -15,11 +15,12 @@ from saltfactories.manager import FactoriesManager
 
 from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.platform.kubernetes.client import Kube
+from tests import releases
 from tests.integration.apiserver import ApiServer
-from tests.integration.master import ROOT, Master
+from tests.integration.master import Master
 from tests.timing import eventually
 
-STORED = ROOT / "tests" / "contract" / "211ce0a" / "stored"
+STORED = releases.CONTRACTS / releases.FIRST / "stored"
 API = {"ConfigMap": "/api/v1", "Lease": "/apis/coordination.k8s.io/v1"}
 RUN = "20261219003103"
 

@@ -1,6 +1,6 @@
-"""What each release since b8444001 stored loads completely.
+"""What each release since 0.1.0-post stored loads completely.
 
-``tests/contract/COMMIT/stored`` comes from a lab where that release added worker-1, was killed
+``tests/contract/VERSION/stored`` comes from a lab where that release added worker-1, was killed
 while it added cp-1, and then stored a request for cp-2.
 """
 
@@ -22,8 +22,8 @@ API_PATHS = {"ConfigMap": "/api/v1", "Lease": "/apis/coordination.k8s.io/v1"}
 pytestmark = pytest.mark.parametrize(
     ("server", "stored"),
     [
-        pytest.param(commit, releases.CONTRACTS / commit / "stored", id=commit)
-        for commit in releases.RELEASES[1:]
+        pytest.param(version, releases.CONTRACTS / version / "stored", id=version)
+        for version in releases.VERSIONS[1:]
     ],
     indirect=["server"],
     scope="module",

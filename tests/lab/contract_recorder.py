@@ -1,6 +1,6 @@
 """Record what a release returns, publishes and stores on the lab, for ``tests/contract``.
 
-``test_upgrade.py`` calls this with ``RECORD_CONTRACT=COMMIT``, before it upgrades the release.
+``test_upgrade.py`` calls this with ``RECORD_CONTRACT=VERSION``, before it upgrades the release.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Compare the runner's results and events with those that earlier releases had on the lab.
 
-``tests/contract/COMMIT`` has what a release returned and published. Text, numbers and names may
+``tests/contract/VERSION`` has what a release returned and published. Text, numbers and names may
 differ; keys, types and exit codes may not.
 """
 
@@ -31,9 +31,9 @@ KEYED_BY_NAME = {
 def load_calls() -> list[Any]:
     """Return each distinct call and its records by release, as the parameters of a test."""
     records: dict[tuple[str, ...], dict[str, Any]] = {}
-    for commit in releases.RELEASES:
-        for record in json.loads((releases.CONTRACTS / commit / "results.json").read_text()):
-            records.setdefault(tuple(record["call"]), {})[commit] = record
+    for version in releases.VERSIONS:
+        for record in json.loads((releases.CONTRACTS / version / "results.json").read_text()):
+            records.setdefault(tuple(record["call"]), {})[version] = record
     return [pytest.param(list(call), records[call], id=" ".join(call)) for call in records]
 
 
@@ -77,15 +77,15 @@ def assert_result_keeps_its_keys(released: dict[str, Any], call: list[str]) -> N
     """Make a call, and compare its result with that of each release."""
     exit_code, result, _ = runner(*call)
 
-    for commit, record in released.items():
-        assert list(find_missing_keys(record["result"], result)) == [], commit
+    for version, record in released.items():
+        assert list(find_missing_keys(record["result"], result)) == [], version
         # The first release's exit codes were not recorded.
-        assert exit_code == record.get("exit_code", exit_code), commit
+        assert exit_code == record.get("exit_code", exit_code), version
 
 
 def assert_events_keep_their_keys() -> None:
     """Compare the lab's recorded events with the last release's."""
-    released = json.loads((releases.CONTRACTS / releases.RELEASES[-1] / "events.json").read_text())
+    released = json.loads((releases.CONTRACTS / releases.LATEST / "events.json").read_text())
     current = {get_event_kind(event): event["data"] for event in contract_recorder.read_events()}
 
     for event in released:

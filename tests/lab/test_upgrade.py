@@ -58,9 +58,9 @@ def doing(name: str) -> dict[str, Any]:
     return dict((running() or {}).get("nodes", {}).get(name, {}))
 
 
-def create_lab_of_release(commit: str, blank_hosts: int, tree: Path) -> None:
+def create_lab_of_release(version: str, blank_hosts: int, tree: Path) -> None:
     """Create a cluster with the release's Salt tree, and install its archive there."""
-    old = releases.lay_out(tree, commit)
+    old = releases.lay_out(tree, version)
     # Use the current lab code, which needs only programs that are already cached.
     shutil.rmtree(tree / "lab")
     shutil.copytree(REPOSITORY / "lab", tree / "lab")
@@ -94,7 +94,7 @@ def kill_run_of(name: str) -> None:
 
 
 class Release(Cluster):
-    """A cluster with the earlier release whose commit is its name."""
+    """A cluster with the earlier release whose version is its name."""
 
     def create(self) -> None:
         with tempfile.TemporaryDirectory() as tree:
@@ -103,7 +103,7 @@ class Release(Cluster):
 
 pytestmark = [
     pytest.mark.full,
-    runs_on(*(Release(commit, blank_hosts=4) for commit in releases.RELEASES)),
+    runs_on(*(Release(version, blank_hosts=4) for version in releases.VERSIONS)),
 ]
 
 

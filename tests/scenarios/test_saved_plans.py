@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.heavy, pytest.mark.no_cover]
 
 # The plans of these situations were wrong.
 CORRECTED = {
-    "9143b68a": {
+    "0.3.0": {
         "demote_deleted_master",
         "redeploy_after_a_failed_role_addition",
         "rename_worker_beside_an_outdated_proxy",
@@ -22,8 +22,8 @@ CORRECTED = {
         "replace_deleted_worker",
         "replace_master_without_kubelet",
     },
-    "604795ca": set(),
-    "6518b02c": set(),
+    "0.4.0": set(),
+    "0.5.0": set(),
 }
 
 
@@ -42,8 +42,8 @@ def compute_digests(directory):
 
 def test_digests_are_unchanged(tmp_path):
     digests = compute_digests(tmp_path)
-    if commit := os.environ.get("RECORD_CONTRACT"):
-        path = releases.CONTRACTS / commit / "digests.json"
+    if version := os.environ.get("RECORD_CONTRACT"):
+        path = releases.CONTRACTS / version / "digests.json"
         path.write_text(json.dumps(digests, indent=1) + "\n")
 
     changed = {
