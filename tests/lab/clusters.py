@@ -59,7 +59,9 @@ class Cluster:
     @cached_property
     def _prefix(self) -> str:
         inputs = [fingerprint(SOURCES), *map(ENVIRONMENT.get, VARIABLES)]
-        return f"{self.name}-{hashlib.sha256(repr(inputs).encode()).hexdigest()[:8]}-"
+        # The lab accepts no dots in the name of a snapshot.
+        name = self.name.replace(".", "_")
+        return f"{name}-{hashlib.sha256(repr(inputs).encode()).hexdigest()[:8]}-"
 
 
 class RecordedCluster(Cluster):
