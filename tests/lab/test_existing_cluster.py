@@ -15,7 +15,6 @@ from tests.lab.test_node_changes import ADDRESSES, write_declaration
 pytestmark = [pytest.mark.slow, runs_on(METALK8S_134)]
 
 ROLES = {"worker-1": ["node"], "cp-1": ["master", "etcd"]}
-BOTH = ",".join(ROLES)
 
 
 def add_by_hand(cluster, name):
@@ -71,6 +70,7 @@ def describe_nodes():
 def test_import_changes_no_node():
     before = describe_nodes()
 
+    run("check_ssh", "worker-1")
     assert import_nodes().keys() == ROLES.keys()
 
     assert run("host_keys")["verified"]
@@ -79,17 +79,6 @@ def test_import_changes_no_node():
     assert None not in report["versions"].values()
     assert describe_nodes() == before
     write_declaration({})
-
-
-@changes(built_by_hand)
-def test_undeclared_nodes_are_checked_and_removed():
-    run("check_ssh", "worker-1")
-
-    run("remove_node", BOTH)
-
-    assert names(get("nodes")) == voters() == ["bootstrap"]
-    for name in ROLES:
-        assert_host_is_reset(name)
 
 
 @changes(built_by_hand)

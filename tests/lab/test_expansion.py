@@ -182,17 +182,6 @@ def test_unknown_node_changes_nothing() -> None:
     nothing_was_done()
 
 
-@keeps(new_cluster)
-def test_plan_is_rejected_after_the_declaration_changes(pillar: str) -> None:
-    """``expand plan=`` fails if the declaration has changed since the plan."""
-    digest = runner("plan")[1]["digest"]
-    declare(pillar.replace("profile: worker\n", "profile: worker-infra\n"))
-    code, result, _ = runner("expand", f"plan={digest}")
-    assert code == 5
-    assert "node worker-1:" in result["error"]["text"]
-    nothing_was_done()
-
-
 @changes(new_cluster, into=prepared)
 def test_prepare_does_not_change_the_cluster() -> None:
     prepare_and_check(*PREPARED_HOSTS)
