@@ -108,6 +108,7 @@ def test_same_command_succeeds_once_the_quoted_cause_is_fixed(imitation):
     assert_host_is_hardened(NODE)
 
 
+@pytest.mark.full
 @changes(added, into=moved)
 def test_working_node_stays_until_its_new_host_passes_the_check_of_metalk8s():
     uid = get("node", NODE)["metadata"]["uid"]
@@ -128,6 +129,7 @@ def test_working_node_stays_until_its_new_host_passes_the_check_of_metalk8s():
     assert_host_is_reset(NODE)
 
 
+@pytest.mark.full
 @runs_on(METALK8S_134)
 @changes(moved)
 def test_removed_host_is_added_again(imitation):

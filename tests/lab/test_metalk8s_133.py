@@ -227,6 +227,7 @@ def test_two_workers_and_a_master_are_removed_in_one_run() -> None:
         assert on(name, "systemctl", "is-active", "kubelet", "salt-minion", check=False).returncode
 
 
+@pytest.mark.full
 @changes(emptied)
 def test_removed_host_is_added_again() -> None:
     run_successfully("expand", WORKER)

@@ -66,6 +66,7 @@ def test_health_names_the_peer_whose_route_is_withheld():
     assert "cp-1" in problem["message"]
 
 
+@pytest.mark.full
 @runs_on(SINGLE_PLANE)
 @changes(new_cluster)
 def test_node_joins_a_cluster_with_a_single_plane():

@@ -11,6 +11,7 @@ from tests.lab.clusters import runs_on
 from tests.lab.hosts import get, kubectl, names, on, run_successfully, runner
 from tests.lab.imitation import METALK8S_134, assert_host_is_reset, count_dns_rollouts, installed
 from tests.lab.snapshots import changes, keeps, snapshot
+from tests.lab.test_evicted_workloads import worker_added
 from tests.lab.test_metalk8s import applied
 from tests.lab.test_node_changes import ADDRESSES, write_declaration
 from tests.results import read_deployment
@@ -41,11 +42,6 @@ def busy_worker(cluster):
     kubectl("rollout", "status", "statefulset/writer", "--timeout=120s")
 
 
-@snapshot(busy_worker)
-def two_nodes(cluster):
-    run_successfully("expand", "infra-1")
-
-
 def stopped(unit):
     return faults.shell(NODE, f"systemctl stop {unit}", f"systemctl start {unit}")()
 
@@ -70,7 +66,8 @@ def test_force_is_refused_while_containers_outlive_the_kubelet():
     kubectl("wait", "--for=condition=Ready", f"node/{NODE}", "--timeout=120s")
 
 
-@changes(busy_worker, into=two_nodes)
+@pytest.mark.full
+@changes(worker_added)
 def test_webhook_that_rejects_pods_is_named_and_the_node_stays_cordoned() -> None:
     rollouts = count_dns_rollouts()
 
@@ -95,7 +92,7 @@ def test_webhook_that_rejects_pods_is_named_and_the_node_stays_cordoned() -> Non
     assert count_dns_rollouts() == rollouts + 1
 
 
-@changes(two_nodes)
+@changes(busy_worker)
 def test_host_is_wiped_with_the_sudo_of_metalk8s_and_then_releases_its_volume():
     write_declaration({})
     kubectl("annotate", "--overwrite", "node", NODE, f"{SSH}user=deploy", f"{SSH}sudo-")
