@@ -52,6 +52,12 @@ def worker_added_again(cluster):
     run_successfully("expand", NODE)
 
 
+@snapshot(worker_added_again)
+def infra_removed(cluster):
+    run_successfully("expand", "infra-1")
+    run_successfully("remove_node", "infra-1")
+
+
 def start(*objects, namespace="default"):
     """Create workloads, and wait until each has a Pod on the worker. Only new ones may go elsewhere."""
     kubectl("cordon", "bootstrap")
@@ -264,7 +270,7 @@ def list_old_pods():
     return list_messages(run_successfully("plan", NODE), "old-pods-remain")
 
 
-@changes(worker_added_again)
+@changes(worker_added_again, into=infra_removed)
 def test_dns_stays_up_while_the_node_of_both_replicas_is_drained():
     report = run_successfully("expand", "infra-1")
     warnings = list_messages(report, "coredns-on-one-node")

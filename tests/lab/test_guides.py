@@ -5,12 +5,12 @@ import pytest
 from tests.lab import guides
 from tests.lab.book import open_guide
 from tests.lab.clusters import runs_on
-from tests.lab.hosts import REPOSITORY, get, names
-from tests.lab.snapshots import changes
+from tests.lab.hosts import REPOSITORY, get, lab, names
+from tests.lab.snapshots import changes, keeps
 from tests.lab.standalone import expanded
 
 
-@changes(expanded)
+@keeps(expanded)
 def test_tutorial_leaves_the_cluster_as_it_was():
     before = names(get("nodes"))
 
@@ -22,6 +22,8 @@ def test_tutorial_leaves_the_cluster_as_it_was():
     report.unlink()
     assert "worker-2" in html
     assert names(get("nodes")) == before
+    # The next tests need a host that has never been a node.
+    lab("reset", "worker-2")
 
 
 @pytest.mark.full

@@ -25,9 +25,9 @@ from tests.lab.hosts import (
     until,
 )
 from tests.lab.snapshots import changes, keeps, snapshot
-from tests.lab.standalone import expanded
+from tests.lab.standalone import worker_added_again
 
-NODE, ADDRESS, SENDER = "worker-4", "10.200.0.17", "worker-1"
+NODE, ADDRESS, SENDER = "worker-3", "10.200.0.16", "worker-1"
 # The node name in the events that test whether the reactor is running.
 EARLY = "Is the reactor there?"
 TAG = "metalk8s/expand/add"
@@ -54,13 +54,14 @@ HOSTILE: list[Any] = [
     *({"node": text} for text in (
         "nobody", "{{ salt['cmd.run']('touch /tmp/pwned') }}", "$(touch /tmp/pwned)", "`touch /tmp/pwned`", f"{NODE}; reboot",
         f"{NODE}\n  x:\n    local.cmd.run: []", "!!python/object/apply:os.system ['touch /tmp/pwned']", "#!py", f"{NODE} retry=True",
-        "\u202eworker", "W\u00f6rker", "../../etc/passwd", "worker-4\u0000",
+        "\u202eworker", "W\u00f6rker", "../../etc/passwd", f"{NODE}\u0000",
     )),
     {"node": "worker-9", "address": "10.200.0.19", "profile": "control-plane", "roles": ["master"], "fun": "cmd.run"},
 ]  # fmt: skip
 
 
-@snapshot(expanded)
+# Any expanded cluster would do. This one is running anyway, which saves a restore.
+@snapshot(worker_added_again)
 def reacting(cluster):
     """The master has the documented configuration, and one more blank host is declared."""
     entry = f"    {NODE}:\n      profile: worker\n      address: {ADDRESS}\n"

@@ -119,7 +119,7 @@ def assert_secrets_are_in_their_own_files_only(hosts: list[str]) -> None:
 
 @keeps(expanded)
 def test_expansion_leaks_no_secret(hosts: list[str]) -> None:
-    """This cannot be left to the next test: a reboot in between erases the master's log."""
+    """This cannot be left to the next test: any reboot in between erases the master's log."""
     assert_secrets_are_in_their_own_files_only(hosts)
 
 

@@ -9,9 +9,9 @@ from tests.lab import attached_volume, disruption, faults
 from tests.lab import drain_workloads as workloads
 from tests.lab.clusters import runs_on
 from tests.lab.hosts import get, kubectl, names, on, run_successfully, runner
-from tests.lab.imitation import METALK8S_134, assert_host_is_reset, count_dns_rollouts, installed
+from tests.lab.imitation import METALK8S_134, assert_host_is_reset, count_dns_rollouts
 from tests.lab.snapshots import changes, keeps, snapshot
-from tests.lab.test_evicted_workloads import worker_added
+from tests.lab.test_evicted_workloads import infra_removed, worker_added
 from tests.lab.test_metalk8s import applied
 from tests.lab.test_node_changes import ADDRESSES, write_declaration
 from tests.results import read_deployment
@@ -35,9 +35,9 @@ webhooks:
 """
 
 
-@snapshot(installed)
+# Any cluster with the worker would do. This one is running anyway, which saves a deployment.
+@snapshot(infra_removed)
 def busy_worker(cluster):
-    run_successfully("expand", NODE)
     workloads.create(workloads.workload("writer", "StatefulSet"))
     kubectl("rollout", "status", "statefulset/writer", "--timeout=120s")
 
