@@ -22,6 +22,7 @@ OVERRIDE_ROOT = "/run/fault"
 
 Make = Callable[[], AbstractContextManager[None]]
 
+SLEEPING_UNIT = "[Service]\nExecStart=/bin/sleep infinity\n[Install]\nWantedBy=multi-user.target\n"
 LISTENER = """
 import socket, subprocess, time
 serving = [socket.create_server(("", port)) for port in {ports}]
@@ -147,16 +148,21 @@ def listening(host: str, *ports: int) -> Make:
     return service(host, LISTENER.format(ports=list(ports)))
 
 
+def install_sleeping_unit(host: str, name: str) -> None:
+    """Install and start a service of this name that only sleeps."""
+    on(host, "tee", f"/etc/systemd/system/{name}.service", stdin=SLEEPING_UNIT)
+    on(host, "systemctl", "start", name)
+
+
 def unit(host: str, name: str, directory: str, start: str, stop: str) -> Make:
     """Create a service of this name that only sleeps."""
-    text = "[Service]\nExecStart=/usr/bin/sleep 600\n[Install]\nWantedBy=multi-user.target\n"
     started = shell(
         host,
         f"systemctl daemon-reload; systemctl --quiet {start} {name}",
         f"systemctl --quiet {stop} {name}",
     )
     reloaded = shell(host, ":", "systemctl daemon-reload")
-    return all_of(reloaded, new_file(host, f"{directory}/{name}.service", text), started)
+    return all_of(reloaded, new_file(host, f"{directory}/{name}.service", SLEEPING_UNIT), started)
 
 
 def firewall(host: str, hook: str, rule: str) -> Make:

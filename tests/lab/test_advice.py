@@ -31,8 +31,8 @@ printf 'Package: docker.io\\nVersion: 1\\nArchitecture: all\\nMaintainer: lab\\n
 dpkg-deb --build /run/deb /run/docker.deb
 dpkg --install /run/docker.deb
 """
-INSTALL_FIREWALLD = """
-printf '[Service]\\nExecStart=/usr/bin/sleep 600\\n[Install]\\nWantedBy=multi-user.target\\n' > /etc/systemd/system/firewalld.service
+INSTALL_FIREWALLD = f"""
+printf '{faults.SLEEPING_UNIT}' > /etc/systemd/system/firewalld.service
 systemctl enable --now firewalld
 """
 LEAVE_FILES = """

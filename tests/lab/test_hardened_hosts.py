@@ -5,6 +5,7 @@ import json
 import pytest
 
 from tests.advice import extract_command
+from tests.lab import faults
 from tests.lab.clusters import runs_on
 from tests.lab.hosts import get, is_true, lab, on, run_successfully, runner
 from tests.lab.imitation import (
@@ -36,8 +37,6 @@ ADD_NODE = (
 FAULTS = """
 sed -i 's/^VERSION_ID=.*/VERSION_ID="10.0"/' /usr/lib/os-release
 ip link add cni0 type bridge
-printf '[Service]\nExecStart=/bin/sleep infinity\n' >/etc/systemd/system/firewalld.service
-systemctl start firewalld
 echo 'deploy ALL=(ALL) ALL, NOPASSWD: /usr/bin/python3, /usr/libexec/platform-python' >/etc/sudoers.d/deploy
 """
 # What a host had after 0.4.0 had removed it from MetalK8s 133.
@@ -78,6 +77,7 @@ def fail_to_add():
 @keeps(installed)
 def test_preflight_rejects_what_the_first_states_would():
     on("cp-1", "sh", "-ec", FAULTS)
+    faults.install_sleeping_unit("cp-1", "firewalld")
 
     assert list_errors("cp-1").keys() == {
         "leftovers-interfaces",

@@ -13,10 +13,11 @@ from contextlib import contextmanager
 
 import pytest
 
+from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from metalk8s_expand.platform.kubernetes.metadata import parse_timestamp
 from metalk8s_expand.platform.salt.untitled_jobs import MIN_AGE_S
 from tests.advice import extract_command
-from tests.lab import disruption, master_faults
+from tests.lab import disruption, faults, master_faults
 from tests.lab.clusters import runs_on
 from tests.lab.hosts import (
     get,
@@ -57,11 +58,6 @@ pytestmark = runs_on(METALK8S_134)
 
 PREPARED = ["cp-1", "worker-1"]
 ADDED = ["cp-1", "infra-1", "worker-1"]
-PROXY_BEHIND = "metalk8s-expand.scality.com/api-proxy-behind"
-# A service that MetalK8s rejects, and that the preflight checks do not know about.
-CONFLICT = """[Service]
-ExecStart=/bin/sleep infinity
-"""
 PREPARATION_STEPS = ("Deploy salt-minion on a new node", "Reconfigure salt-minion")
 # The states of MetalK8s's deployment that affect the cluster, in order.
 STEPS = (
@@ -324,8 +320,8 @@ def test_plan_warns_about_a_minion_that_is_down() -> None:
 @changes(four_nodes)
 def test_failed_metalk8s_host_check_reports_its_reason() -> None:
     """MetalK8s's host check returns its reason in the changes of the state."""
-    on("cp-2", "tee", "/etc/systemd/system/postfix.service", stdin=CONFLICT)
-    on("cp-2", "systemctl", "start", "postfix")
+    # MetalK8s rejects this service, and the preflight does not know about it.
+    faults.install_sleeping_unit("cp-2", "postfix")
     code, report, _ = runner("expand", "nodes=cp-2")
     assert code == 8
     [problem] = report["nodes"][0]["error"]["problems"]
@@ -372,7 +368,7 @@ def test_control_plane_node_is_removed() -> None:
     assert names(get("nodes")) == ["bootstrap", "worker-1"]
     assert [member["name"] for member in members()] == ["bootstrap"]
     assert list_proxied_servers("bootstrap") == list_proxied_servers("worker-1") == ["10.200.0.10"]
-    assert get("nodes", f"--selector={PROXY_BEHIND}")["items"] == []
+    assert get("nodes", f"--selector={STALE_PROXY_LABEL}")["items"] == []
     assert_host_is_reset("cp-1")
     disruption.assert_unnoticed(observed)
     assert read_ingress_addresses() == ["10.200.0.10"]
@@ -383,12 +379,12 @@ def test_control_plane_node_is_removed() -> None:
 @changes(proxy_behind)
 def test_next_expand_updates_stale_proxy() -> None:
     assert list_proxied_servers("bootstrap") == ["10.200.0.10"]
-    assert names(get("nodes", f"--selector={PROXY_BEHIND}")["items"]) == ["worker-1"]
+    assert names(get("nodes", f"--selector={STALE_PROXY_LABEL}")["items"]) == ["worker-1"]
     wait_for_minions("worker-1")
     code, report, _ = runner("expand", "nodes=worker-1")
     assert (code, report["unchanged"]) == (0, False), report
     assert list_proxied_servers("worker-1") == ["10.200.0.10"]
-    assert get("nodes", f"--selector={PROXY_BEHIND}")["items"] == []
+    assert get("nodes", f"--selector={STALE_PROXY_LABEL}")["items"] == []
 
 
 @pytest.mark.full

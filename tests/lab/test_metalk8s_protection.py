@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from tests.lab import faults
 from tests.lab.clusters import runs_on
 from tests.lab.hosts import (
     ETCDCTL,
@@ -84,9 +85,7 @@ def test_isolated_canary_keeps_the_rest_of_the_batch_out():
 @changes(infra_added)
 def test_failed_deployment_leaves_no_learner_and_restarts_no_proxy():
     """MetalK8s's host check rejects a host that runs postfix."""
-    unit = "[Service]\nExecStart=/bin/sleep infinity\n"
-    on("cp-2", "tee", "/etc/systemd/system/postfix.service", stdin=unit)
-    on("cp-2", "systemctl", "start", "postfix")
+    faults.install_sleeping_unit("cp-2", "postfix")
     proxy = read_proxy_id()
     # A host with a Node is not prepared, so the check runs after the learner has been added.
     run_successfully("register", "cp-2")

@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from tests.lab import disruption
 from tests.lab.clusters import runs_on
 from tests.lab.hosts import (
@@ -87,7 +88,7 @@ def stale_proxy(cluster):
     )
     on(NODE, "tee", NGINX_CONFIG, stdin=stale)
     on(NODE, "kill", "-HUP", str(read_proxy_pid(NODE)))
-    kubectl("label", "node", NODE, "metalk8s-expand.scality.com/api-proxy-behind=true")
+    kubectl("label", "node", NODE, f"{STALE_PROXY_LABEL}=true")
 
 
 def apply_proxy_state():

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import yaml
 
+from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from tests import manifests
 from tests.lab import disruption, leaks, writer
 from tests.lab.hosts import (
@@ -34,7 +35,6 @@ from tests.lab.standalone import expanded, two_workers, web, worker_added_again,
 # The number of workers in the snapshot ``two_workers``.
 WORKERS = 2
 SSH = "metalk8s.scality.com/ssh-"
-PROXY_BEHIND = "metalk8s-expand.scality.com/api-proxy-behind"
 
 
 def budget(workers: int) -> dict[str, Any]:
@@ -302,7 +302,7 @@ def stale_proxies(cluster):
     for name in ("infra-1", "worker-1"):
         drop_server_from_proxy(name)
         on(name, "systemctl", "reload", "apiserver-proxy")
-        kubectl("label", "node", name, f"{PROXY_BEHIND}=true")
+        kubectl("label", "node", name, f"{STALE_PROXY_LABEL}=true")
 
 
 @pytest.mark.full
@@ -388,7 +388,7 @@ def drop_server_from_proxy(host: str) -> None:
 
 def behind() -> list[str]:
     """Return the nodes whose API proxy is marked as stale."""
-    return names(get("nodes", f"--selector={PROXY_BEHIND}")["items"])
+    return names(get("nodes", f"--selector={STALE_PROXY_LABEL}")["items"])
 
 
 def given_up(name: str) -> None:
