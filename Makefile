@@ -213,7 +213,7 @@ salt-synced: $(VENV)/.done
 salt-installed: $(VENV)/.done
 	INSTALLED=installed tests/sandbox $(PYTEST) $(WHEEL_TESTS)
 
-bench: $(VENV)/.done lab-build ## Run the benchmarks and check their limits; select some with PARTS=api (root)
+bench: $(VENV)/.done lab-build ## Check for performance regressions; takes an hour, or select some with PARTS="plan worker" (root)
 	$(BIN)/python -m bench $(PARTS)
 
 chaos: $(VENV)/.done lab-build ## Inject faults into expansions and replacements; takes hours and can be resumed (root)

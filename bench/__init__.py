@@ -1,17 +1,16 @@
-"""Benchmarks of this extension. Run them with ``make bench``.
+"""Benchmarks that guard against regressions. Run them with ``make bench``.
 
-Most of them compare the extension with a baseline: another way to do the same work, such as
-kubectl, Ansible or kubeadm. They fail if the ratio between the two exceeds a limit.
+Each part is a module whose ``measure_round`` yields the samples of one round:
 
-* ``api``: registration, planning and the roster, against a real API server;
-* ``ssh`` and ``preflight``: checks of hundreds of simulated hosts, through a real sshd;
-* ``fleet``: the cost of commands on 5,000 simulated nodes, with a real API server;
-* ``expansion``: complete expansions on lab hosts, which run real Salt and Kubernetes;
-* ``dead_host``: runs on lab hosts that crash or reboot;
-* ``sync``: what the archive adds to the sync of a minion;
-* ``old_salt``: commands on Salt 3002 and Salt 3006, in two labs.
+* ``plan``: the time of ``plan``, relative to Salt's startup;
+* ``worker``: the time to add one prepared worker, relative to its deployment;
+* ``window``: the time to add six prepared nodes, relative to the manual procedure;
+* ``write_gap``: the longest gap between writes while a large etcd gets a second member;
+* ``dead_host``: how long runs wait for a host that crashes or reboots;
+* ``fleet``: the cost of commands on 5,000 simulated nodes.
 
-The other modules support these. docs/measurements.md has the results.
+``limits`` has every limit, and ``rows`` judges the samples. The first five parts share ``lab``.
+``fleet`` uses ``simulated_nodes`` instead. docs/measurements.md has the results.
 """
 
 import sys
@@ -20,5 +19,5 @@ from pathlib import Path
 # Make this checkout's library importable under the name that Salt's sync gives it. The Salt
 # programs that are measured do not use this path.
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "salt" / "_utils"))
-# The builders of the archives.
+# The helpers of the lab tests import the builders of the archives.
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "packaging"))

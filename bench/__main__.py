@@ -1,44 +1,104 @@
-"""Run the benchmarks and print a table. Exit with 1 if any of them misses its limit."""
+"""Run the benchmarks and print a table. Exit with 1 if a limit is exceeded or a part crashes.
+
+environment variables:
+  ROUNDS=N        run each part N times, instead of its default
+  KEEP_LAB=1      do not destroy the lab at the end
+  LAB_AS_IT_IS=1  use a lab that was kept, with the code that it was created from, and keep it
+"""
 
 from __future__ import annotations
 
 import argparse
-import importlib
+import os
 import sys
-from collections.abc import Iterator, Sequence
+import traceback
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
 
-from bench.rows import Row, format_table
+from bench import dead_host, fleet, lab, plan, window, worker, write_gap
+from bench.rows import Sample, Table
 
-# Each part is a module whose ``run_benchmarks`` function yields rows of the result table.
-PARTS = ("api", "ssh", "preflight")
-# These run only when named: "fleet" and "sync" take minutes, and the others need the lab and up to
-# an hour.
-OPTIONAL_PARTS = ("dead_host", "expansion", "fleet", "old_salt", "sync")
+
+@dataclass(frozen=True)
+class Part:
+    name: str
+    measure_round: Callable[[], Iterator[Sample]]
+    default_rounds: int = 1
+    # What the rounds share.
+    set_up: Callable[[], None] | None = None
+    needs_lab: bool = True
+
+
+PARTS = (
+    Part("plan", plan.measure_round, default_rounds=3, set_up=plan.set_up),
+    Part("worker", worker.measure_round, default_rounds=3),
+    Part("window", window.measure_round),
+    Part("write_gap", write_gap.measure_round),
+    Part("dead_host", dead_host.measure_round),
+    Part("fleet", fleet.measure_round, needs_lab=False),
+)
+
+
+class Benchmark:
+    """One run of some parts. ``rounds`` overrides their defaults."""
+
+    def __init__(self, rounds: int | None) -> None:
+        self._rounds = rounds
+        self._table = Table()
+        self._crashed: list[str] = []
+
+    def run(self, parts: Sequence[Part]) -> int:
+        """Run the parts, print the results, and return the exit code."""
+        try:
+            if lab_parts := [part for part in parts if part.needs_lab]:
+                with self._survive_crash("the lab"), lab.provide():
+                    self._run_parts(lab_parts)
+            # An idle lab would compete with these for the CPU.
+            self._run_parts([part for part in parts if not part.needs_lab])
+        finally:
+            print(f"\n{self._table}", *(f"CRASHED: {name}" for name in self._crashed), sep="\n")
+        return 0 if self._table.ok and not self._crashed else 1
+
+    def _run_parts(self, parts: Sequence[Part]) -> None:
+        for part in parts:
+            with self._survive_crash(part.name):
+                self._run_part(part)
+
+    def _run_part(self, part: Part) -> None:
+        if part.set_up:
+            part.set_up()
+        rounds = self._rounds or part.default_rounds
+        for number in range(1, rounds + 1):
+            print(f"== {part.name}, round {number} of {rounds}", flush=True)
+            for sample in part.measure_round():
+                print(self._table.add(sample), flush=True)
+
+    @contextmanager
+    def _survive_crash(self, name: str) -> Iterator[None]:
+        try:
+            yield
+        except Exception:
+            traceback.print_exc()
+            self._crashed.append(name)
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the parts named in ``arguments``. Return 0 if all results are within their limits."""
-    parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
-    parser.add_argument(
-        "part",
-        nargs="*",
-        default=PARTS,
-        help=f"{', '.join(PARTS)}, which are the default, or {', '.join(OPTIONAL_PARTS)}",
+    names = [part.name for part in PARTS]
+    parser = argparse.ArgumentParser(
+        prog="python -m bench",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
+    parser.add_argument("part", nargs="*", default=names, help=f"default: {' '.join(names)}")
     selected = parser.parse_args(arguments).part
-    if unknown := sorted(set(selected) - {*PARTS, *OPTIONAL_PARTS}):
-        parser.error(f"unknown: {', '.join(unknown)}")
-    lines = list(_run_parts(selected))
-    print(f"\n{format_table(lines)}")
-    return 0 if lines and all(line.ok for line in lines) else 1
-
-
-def _run_parts(parts: Sequence[str]) -> Iterator[Row]:
-    """Run each benchmark module, and print its results as soon as they are available."""
-    for part in parts:
-        for line in importlib.import_module(f"bench.{part}").run_benchmarks():
-            print(line, flush=True)
-            yield line
+    if unknown := sorted(set(selected) - set(names)):
+        parser.error(f"unknown: {', '.join(unknown)}; the parts are {', '.join(names)}")
+    rounds = os.environ.get("ROUNDS")
+    if rounds and not (rounds.isdecimal() and int(rounds) > 0):
+        parser.error(f"ROUNDS must be a positive number, not {rounds!r}")
+    benchmark = Benchmark(int(rounds) if rounds else None)
+    return benchmark.run([part for part in PARTS if part.name in selected])
 
 
 if __name__ == "__main__":

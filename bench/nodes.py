@@ -18,12 +18,12 @@ from metalk8s_expand.cluster.nodes.health import (
 )
 from metalk8s_expand.cluster.nodes.heartbeats import LEASES_PATH
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.operations.registration import ownership_record
 from metalk8s_expand.platform.kubernetes.api import MERGE_PATCH
 from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
 
 NODES_PATH = "/api/v1/nodes"
-PROFILES = ("control-plane", "infra", "worker", "worker-infra")
+# Only workers: even a large cluster has few control-plane nodes.
+PROFILES = ("worker", "infra", "worker-infra")
 # How many container images each Node lists in its status.
 IMAGE_COUNT = 25
 VERSION = "132.0.1"
@@ -35,72 +35,21 @@ FIRST_LOOPBACK_ADDRESS = ipaddress.ip_address("127.251.0.1")
 # The nodes' SSH port. Nothing listens on it, so a connection fails at once.
 CLOSED_PORT = 1
 PODS_PATH = "/api/v1/namespaces/kube-system/pods"
-OWNERSHIP_RECORDS_PATH = f"/api/v1/namespaces/{ownership_record.NAMESPACE}/configmaps"
-LEGACY_RECORD_PATH = "/api/v1/namespaces/{}/configmaps/{}".format(
-    *ownership_record.LEGACY_CONFIG_MAP
-)
 # The initial renewTime of every node Lease: 2025-01-01, in seconds since the epoch.
 FIRST_RENEWAL = 1_735_689_600
 
 
-def build_pillar(count: int, profiles: tuple[str, ...] = PROFILES, **node: Any) -> dict[str, Any]:
-    """Return a ``metalk8s_expand`` pillar that declares ``count`` nodes.
-
-    The nodes get the ``profiles`` in rotation. Keyword arguments are added to each node's entry.
-    """
+def build_pillar(count: int) -> dict[str, Any]:
+    """Return a ``metalk8s_expand`` pillar that declares ``count`` nodes."""
     nodes = {
         f"node-{number:05}": {
-            "profile": profiles[number % len(profiles)],
+            "profile": PROFILES[number % len(PROFILES)],
             "address": str(FIRST_DECLARED_ADDRESS + number),
             "ssh": {"host": str(FIRST_LOOPBACK_ADDRESS + number), "port": CLOSED_PORT},
-            **node,
         }
         for number in range(count)
     }
     return {"defaults": {"version": VERSION}, "nodes": nodes}
-
-
-def build_lookups(node: NodeSpec) -> list[Request]:
-    """Return the GET requests that registration sends before it changes a node.
-
-    They read the legacy ownership ConfigMap that all nodes share, the node's ownership ConfigMap,
-    and the Node. An ownership ConfigMap lists the labels and taints that the extension manages.
-    """
-    paths = (
-        LEGACY_RECORD_PATH,
-        f"{OWNERSHIP_RECORDS_PATH}/{node.name}",
-        f"{NODES_PATH}/{node.name}",
-    )
-    return [Request("GET", path) for path in paths]
-
-
-def build_registration_requests(node: NodeSpec) -> list[Request]:
-    """Return the API requests that the extension sends to register a new node, in order.
-
-    If the node has custom labels, its ownership ConfigMap is written both before and after the Node
-    is created.
-    """
-    read_legacy_record, read_record, _ = build_lookups(node)
-    creation = Request(
-        "POST", NODES_PATH, json.dumps(manifest.build_new_node_object(node)).encode()
-    )
-    if not node.labels:
-        return [*build_lookups(node), read_legacy_record, creation, read_legacy_record]
-    line = ownership_record.serialize(manifest.OwnedFields(frozenset(node.labels)))
-    data = {ownership_record.KEY: line}
-    body = json.dumps({"metadata": {"name": node.name}, "data": data}).encode()
-    create_record = Request("POST", OWNERSHIP_RECORDS_PATH, body)
-    update_record = Request("PUT", f"{OWNERSHIP_RECORDS_PATH}/{node.name}", body)
-    return [
-        *build_lookups(node),
-        read_legacy_record,
-        read_record,
-        create_record,
-        creation,
-        read_legacy_record,
-        read_record,
-        update_record,
-    ]
 
 
 def build_node_creation(node: NodeSpec) -> Request:
@@ -169,25 +118,6 @@ def build_pod_status_reports(node: NodeSpec) -> list[Request]:
     status = {"status": {"phase": "Running", "conditions": [ready]}}
     paths = [f"{PODS_PATH}/{component}-{node.name}/status" for component in list_components(node)]
     return [Request("PATCH", path, json.dumps(status).encode(), MERGE_PATCH) for path in paths]
-
-
-def build_workload_creations(node: NodeSpec, count: int) -> list[Request]:
-    """Return the requests that create Pods to evict. They terminate without a kubelet."""
-    owner = {"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web", "uid": "web"}
-    spec = {
-        "nodeName": node.name,
-        "terminationGracePeriodSeconds": 0,
-        "containers": [{"name": "web", "image": "web"}],
-    }
-    requests = []
-    for number in range(count):
-        metadata = {
-            "name": f"web-{node.name}-{number}",
-            "ownerReferences": [{**owner, "controller": True}],
-        }
-        body = {"metadata": metadata, "spec": spec}
-        requests.append(Request("POST", PODS_PATH, json.dumps(body).encode()))
-    return requests
 
 
 def _build_pod_request(name: str, component: str, node: NodeSpec) -> Request:

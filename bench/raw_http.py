@@ -1,8 +1,4 @@
-"""A minimal Kubernetes API client that uses only ``http.client``.
-
-It is the baseline for the extension's client: request bodies are serialized before the timing
-starts, and responses are not parsed. The benchmarks also use it to create objects in bulk.
-"""
+"""A minimal Kubernetes API client that creates objects in bulk. It does not parse responses."""
 
 from __future__ import annotations
 
@@ -41,17 +37,10 @@ class RawHttpClient:
         ]
 
     def connect(self) -> None:
-        """Reopen all connections. Call this outside of the timed code.
-
-        The API server closes connections that were idle for a long time.
-        """
+        """Reopen all connections. The API server closes those that were idle for a long time."""
         for connection in self._connections:
             connection.close()
             connection.connect()
-
-    def get(self, path: str) -> bytes:
-        """Send a GET request on one connection and return the response body."""
-        return _send(self._connections[0], Request("GET", path))
 
     def send(self, requests: Sequence[Request]) -> None:
         """Send all requests, on all connections in parallel."""
@@ -71,13 +60,11 @@ def _send_all(connection: http.client.HTTPSConnection, requests: Sequence[Reques
         _send(connection, request)
 
 
-def _send(connection: http.client.HTTPSConnection, request: Request) -> bytes:
+def _send(connection: http.client.HTTPSConnection, request: Request) -> None:
     connection.request(
         request.method, request.path, request.body, {"Content-Type": request.content_type}
     )
     response = connection.getresponse()
     data = response.read()
-    # A GET for an object that does not exist is expected.
-    if response.status >= 300 and (request.method, response.status) != ("GET", 404):
+    if response.status >= 300:
         raise RuntimeError(f"{request.method} {request.path}: {response.status} {data[:300]!r}")
-    return data

@@ -1,131 +1,88 @@
-"""The rows of the benchmarks' result table, and helpers for timing code."""
+"""Collect the samples of all rounds into rows, judge them by their limits, and format them."""
 
 from __future__ import annotations
 
 import statistics
-import time
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+
+from bench.limits import Guard
+
+TITLE_WIDTH = 58
 
 
 @dataclass(frozen=True)
-class ComparisonRow:
-    """A result that compares this extension with a baseline, and has a limit on their ratio.
+class Sample:
+    """The value of a row in one round."""
 
-    The baseline is usually another tool that does the same work. It can also be a fixed budget.
-    """
+    # A guard, or the title of a figure that has no limit.
+    subject: Guard | str
+    value: float
+    # The measurements that the value was computed from.
+    origin: str = ""
 
-    # What was measured.
-    title: str
-    # The extension's value, in ``unit``.
-    ours: float
-    # What it is compared with.
-    baseline_title: str
-    # The baseline's value, in ``unit``.
-    baseline: float
-    # The highest acceptable ratio, or the lowest if ``is_speedup`` is set.
-    limit: float
-    # Whether the ratio is baseline / ours (higher is better) instead of ours / baseline.
-    is_speedup: bool = False
-    unit: str = "s"
-    # A stricter target for the same ratio. Missing it is reported, but is not a failure.
-    aim: float | None = None
+
+def compare(guard: Guard, ours: float, baseline: float, unit: str = "s") -> Sample:
+    """Return the ratio of a measurement to its baseline from the same round."""
+    return Sample(guard, ours / baseline, f"{ours:.2f} / {baseline:.2f} {unit}")
+
+
+@dataclass
+class Row:
+    subject: Guard | str
+    samples: list[Sample] = field(default_factory=list)
 
     @property
-    def ratio(self) -> float:
-        return self.baseline / self.ours if self.is_speedup else self.ours / self.baseline
+    def values(self) -> list[float]:
+        return [sample.value for sample in self.samples]
 
     @property
     def ok(self) -> bool:
-        return self._meets(self.limit)
+        if isinstance(self.subject, str):
+            return True
+        summarize = max if self.subject.judges_worst_round else statistics.median
+        return summarize(self.values) <= self.subject.limit
 
     def __str__(self) -> str:
-        relation = ">=" if self.is_speedup else "<="
-        outcome = "ok" if self.ok else "MISSED"
-        return (
-            f"{self.title:<62} {self.ours:>8.3f} {self.unit:<2}"
-            f" {self.baseline:>8.3f} {self.unit:<2}"
-            f" {self.ratio:>7.2f} {relation} {self.limit:<5g} {outcome:<6}"
-            f"  baseline: {self.baseline_title}"
-            f"{self._format_aim(relation)}"
-        )
+        title = self.subject if isinstance(self.subject, str) else self.subject.title
+        median = statistics.median(self.values)
+        spread = max(self.values) - min(self.values)
+        summary = f"{title:<{TITLE_WIDTH}} median {median:<7.4g} spread {spread:<8.3g}"
+        rounds = ", ".join(map(_format_sample, self.samples))
+        return f"{summary} {self._format_verdict()}".rstrip() + f"\n    rounds: {rounds}"
 
-    def _meets(self, limit: float) -> bool:
-        return self.ratio >= limit if self.is_speedup else self.ratio <= limit
-
-    def _format_aim(self, relation: str) -> str:
-        if self.aim is None:
+    def _format_verdict(self) -> str:
+        guard = self.subject
+        if isinstance(guard, str):
             return ""
-        outcome = "reached" if self._meets(self.aim) else "not reached"
-        return f"; aim {relation} {self.aim:g} {outcome}"
+        verdict = f"limit {guard.limit:<5.4g} {'ok' if self.ok else 'EXCEEDED'}"
+        if guard.judges_worst_round:
+            verdict += " in the worst round"
+        if guard.only_catches:
+            verdict += f" (only catches {guard.only_catches})"
+        return verdict
 
 
-@dataclass(frozen=True)
-class MeasurementRow:
-    """A result that is only informative: it has no baseline and no limit, so it cannot fail."""
+class Table:
+    """The rows of a run, in the order of their first samples."""
 
-    title: str
-    value: float
-    unit: str = "s"
-    ok: bool = True
+    def __init__(self) -> None:
+        self._rows: dict[Guard | str, Row] = {}
 
-    def __str__(self) -> str:
-        return f"{self.title:<62} {self.value:>8.3f} {self.unit}"
-
-
-@dataclass(frozen=True)
-class LimitRow:
-    """A result with an absolute limit: it fails if ``value`` exceeds ``limit``."""
-
-    title: str
-    value: float
-    limit: float
-    unit: str = "s"
-    # A stricter target. Missing it is reported, but is not a failure.
-    aim: float | None = None
+    def add(self, sample: Sample) -> Row:
+        """Add a sample to its row, and return that row."""
+        row = self._rows.setdefault(sample.subject, Row(sample.subject))
+        row.samples.append(sample)
+        return row
 
     @property
     def ok(self) -> bool:
-        return self.value <= self.limit
+        """Whether anything was measured, and no limit is exceeded."""
+        return bool(self._rows) and all(row.ok for row in self._rows.values())
 
     def __str__(self) -> str:
-        outcome = "ok" if self.ok else "MISSED"
-        text = (
-            f"{self.title:<62} {self.value:>8.3f} {self.unit:<22} <= {self.limit:<5g} {outcome:<6}"
-        )
-        if self.aim is None:
-            return text.rstrip()
-        aim_outcome = "reached" if self.value <= self.aim else "not reached"
-        return f"{text}  aim <= {self.aim:g} {aim_outcome}"
+        return "\n".join(["== results", *map(str, self._rows.values())])
 
 
-Row = ComparisonRow | MeasurementRow | LimitRow
-
-
-def time_call(work: Callable[[], object]) -> float:
-    """Call ``work`` once, and return the elapsed wall-clock seconds."""
-    started = time.perf_counter()
-    work()
-    return time.perf_counter() - started
-
-
-def time_alternately(rounds: int, *functions: Callable[[], object]) -> list[float]:
-    """Time each function ``rounds`` times, and return the median seconds of each.
-
-    The functions take turns, in reverse order every other round, so that the load of the machine
-    affects all of them equally.
-    """
-    durations: list[list[float]] = [[] for _ in functions]
-    for round_number in range(rounds):
-        order = list(range(len(functions)))
-        if round_number % 2:
-            order.reverse()
-        for number in order:
-            durations[number].append(time_call(functions[number]))
-    return [statistics.median(samples) for samples in durations]
-
-
-def format_table(lines: Iterable[Row]) -> str:
-    """Format the results as a table that shows each ratio and whether it is within its limit."""
-    header = f"{'benchmark':<62} {'ours':>11} {'baseline':>11} {'ratio':>7} {'limit':>8}"
-    return "\n".join([header, *map(str, lines)])
+def _format_sample(sample: Sample) -> str:
+    origin = f" ({sample.origin})" if sample.origin else ""
+    return f"{sample.value:.4g}{origin}"

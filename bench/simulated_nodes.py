@@ -1,7 +1,7 @@
 """Simulate thousands of nodes on a real API server, and measure runner functions against them.
 
 There are no hosts. This module creates the Node, Lease and Pod objects, and sends the updates that
-kubelets would send. Each runner function runs in a child process; see ``bench.command``.
+kubelets would send. Each runner function runs in a child process; see ``simulated_command``.
 """
 
 from __future__ import annotations
@@ -22,9 +22,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from bench.cluster import Cluster
-from bench.command import ORCHESTRATE, REMOVE, SLOW_PLANNING, STALE_PROXIES, CommandCosts
-from bench.master import SaltMasterFiles
+from bench.api_server import Cluster
+from bench.master_files import SaltMasterFiles
 from bench.nodes import (
     CLOSED_PORT,
     VERSION,
@@ -35,20 +34,17 @@ from bench.nodes import (
     build_pod_creations,
     build_pod_status_reports,
     build_status_report,
-    build_workload_creations,
 )
 from bench.raw_http import RawHttpClient, Request
+from bench.simulated_command import ORCHESTRATE, CommandCosts
 from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
-from metalk8s_expand.deployments.metalk8s.proxies import TEMPLATE
 from metalk8s_expand.platform.kubernetes.api import MERGE_PATCH
 from metalk8s_expand.platform.kubernetes.ports import KUBELET_PORT
 from tests.integration.apiserver import ADVERTISED
 
 ROOT = Path(__file__).resolve().parents[1]
-# Only workers: even a large cluster has few control-plane nodes.
-PROFILES = ("worker", "infra", "worker-infra")
 # The benchmark's certificates are valid for only a day, so turn off the expiry checks.
 SHORT_LIVED_CERTIFICATES = {"certificates": {"error_days": 0, "warning_days": 0}}
 # How often each kubelet renews its Lease.
@@ -57,19 +53,14 @@ RENEWAL_INTERVAL_S = 10
 RENEWAL_BATCHES = 50
 # How many empty orchestrations are measured for each size.
 ORCHESTRATION_ROUNDS = 5
-# How far the overdue kubelet's Lease lags behind the others.
-OVERDUE_LEASE_S = 60
 COMMAND_TIMEOUT_S = 1800
 DEPLOYMENTS_PATH = "/apis/apps/v1/namespaces/kube-system/deployments"
-SERVICE_ACCOUNTS_PATH = "/api/v1/namespaces/kube-system/serviceaccounts"
-# How many Pods the drain of each removed node evicts.
-EVICTED_PODS = 10
 PUT_BYTES_METRIC = re.compile(r"^etcd_debugging_mvcc_total_put_size_in_bytes (\S+)", re.MULTILINE)
 
 
 @dataclass(frozen=True)
 class ExpansionCost:
-    """The CPU time, API traffic and etcd writes per added node, and the sizes of the reports."""
+    """The CPU time, API traffic and etcd writes per added node."""
 
     # CPU time of the runner, per added node.
     cpu_ms: float
@@ -79,10 +70,6 @@ class ExpansionCost:
     read_kb: float
     # Data written to etcd, excluding the kubelet's own writes, per added node.
     stored_kb: float
-    # Total size of the run's JSON report.
-    json_report_mb: float
-    # Total size of the run's HTML report.
-    html_report_mb: float
 
 
 class SimulatedNodes:
@@ -97,7 +84,7 @@ class SimulatedNodes:
         self._address = urlsplit(cluster.server.url).hostname or ""
         self._raw_client = RawHttpClient(cluster.server)
         self._master = SaltMasterFiles(cluster.root / "salt", cluster.server.admin)
-        declared = settings.parse(build_pillar(max_nodes, PROFILES))
+        declared = settings.parse(build_pillar(max_nodes))
         self._nodes = list(declared.nodes.values())
         bootstrap_roles = (roles.BOOTSTRAP, roles.MASTER, roles.ETCD, roles.INFRA)
         ssh = SshSpec(self._address, CLOSED_PORT)
@@ -108,9 +95,6 @@ class SimulatedNodes:
         self._renewals = 0
         self._create_ready_nodes(self._existing)
         self._create_coredns()
-        # No controller runs that would create the service account of ordinary Pods.
-        account = json.dumps({"metadata": {"name": "default"}}).encode()
-        self._raw_client.send([Request("POST", SERVICE_ACCOUNTS_PATH, account)])
 
     @property
     def kubelet_addresses(self) -> list[str]:
@@ -135,19 +119,7 @@ class SimulatedNodes:
             requests=costs["requests"] / added,
             read_kb=costs["response_bytes"] / 1000 / added,
             stored_kb=((stored - before) / added - kubelet_bytes) / 1000,
-            json_report_mb=costs["json_report_mb"],
-            html_report_mb=costs["html_report_mb"],
         )
-
-    def measure_removal(self, count: int) -> CommandCosts:
-        """Measure one ``remove_node`` of the newest ``count`` nodes, which run some Pods."""
-        self._existing, nodes = self._existing[:-count], self._existing[-count:]
-        self._raw_client.connect()
-        self._raw_client.send(
-            [pod for node in nodes for pod in build_workload_creations(node, EVICTED_PODS)]
-        )
-        _, costs = self.measure_command(REMOVE, ",".join(node.name for node in nodes))
-        return costs
 
     def compare_orchestrations(self, small: int, large: int) -> tuple[float, float]:
         """Return the CPU milliseconds of an empty Salt orchestration for two pillar sizes.
@@ -164,46 +136,6 @@ class SimulatedNodes:
                 cpu_s[total].append(costs["cpu_s"])
         return min(cpu_s[small]) * 1000, min(cpu_s[large]) * 1000
 
-    def measure_resume(self, existing: int, total: int) -> float:
-        """Kill an ``expand`` from ``existing`` to ``total`` nodes halfway, and run it again.
-
-        Return the seconds from the start of the second run until it starts its first deployment.
-        """
-        self._declare_nodes(total)
-        self._raw_client.connect()
-        with self._start_process("expand") as process:
-            self._serve_deployments(process, (total - existing) // 2)
-        _, costs = self.measure_command("expand")
-        self._existing += self._nodes[existing:total]
-        return costs["first_deployment_s"]
-
-    def measure_renewal_gap(self) -> float:
-        """Return the longest gap, in seconds, between lock renewals during slow planning.
-
-        Two faults slow the planner down: one minion does not respond, and one kubelet's Lease is
-        overdue. Raise ``RuntimeError`` unless the planner noticed both nodes.
-        """
-        self._raw_client.connect()
-        self._raw_client.send([build_lease_renewal(self._existing[-1].name, -OVERDUE_LEASE_S)])
-        _, costs = self.measure_command(SLOW_PLANNING)
-        inspected_nodes = costs["inspected_nodes"]
-        if len(inspected_nodes) != 2:
-            raise RuntimeError(f"expected the planner to inspect two nodes, not {inspected_nodes}")
-        return costs["max_renewal_gap_s"]
-
-    def measure_proxy_update(self, count: int) -> tuple[float, CommandCosts]:
-        """Measure ``expand`` on a new MetalK8s cluster of ``count`` nodes with stale proxies."""
-        tree = self._master.base / "tree"
-        # Without this SLS, the saltenv counts as MetalK8s's.
-        (tree / "metalk8s" / "orchestrate" / "renew_certificates.sls").unlink()
-        (tree / TEMPLATE).parent.mkdir(parents=True)
-        (tree / TEMPLATE).touch()
-        workers = count - len(self._existing)
-        self._create_ready_nodes(self._nodes[:workers])
-        self._declare_nodes(workers)
-        self.create_pods()
-        return self.measure_command(STALE_PROXIES)
-
     def create_pods(self) -> None:
         """Create Ready Pod objects for MetalK8s's agents and for the bootstrap control plane."""
         self._raw_client.connect()
@@ -212,7 +144,7 @@ class SimulatedNodes:
                 [request for node in self._existing for request in requests(node)]
             )
 
-    def measure_command(self, function: str, *arguments: str) -> tuple[float, CommandCosts]:
+    def measure_command(self, function: str) -> tuple[float, CommandCosts]:
         """Run a runner function in a child process.
 
         Return the CPU seconds of the whole process, including its startup, and the costs that the
@@ -222,7 +154,7 @@ class SimulatedNodes:
         with ExitStack() as stack:
             if function == "health":
                 stack.enter_context(self._renew_node_leases())
-            process = stack.enter_context(self._start_process(function, *arguments))
+            process = stack.enter_context(self._start_process(function))
             costs = self._serve_deployments(process)
             cpu_s = _wait_for_cpu_seconds(process)
         if process.returncode or costs.get("problem"):
@@ -231,10 +163,10 @@ class SimulatedNodes:
 
     def _declare_nodes(self, count: int) -> None:
         """Write a pillar that declares the first ``count`` nodes."""
-        self._master.write_pillar({**build_pillar(count, PROFILES), **SHORT_LIVED_CERTIFICATES})
+        self._master.write_pillar({**build_pillar(count), **SHORT_LIVED_CERTIFICATES})
 
-    def _start_process(self, function: str, *arguments: str) -> subprocess.Popen[str]:
-        argv = [sys.executable, "-m", "bench.command", str(self._root), function, *arguments]
+    def _start_process(self, function: str) -> subprocess.Popen[str]:
+        argv = [sys.executable, "-m", "bench.simulated_command", str(self._root), function]
         return subprocess.Popen(
             argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=ROOT
         )
@@ -281,18 +213,15 @@ class SimulatedNodes:
             [Request("PATCH", f"{DEPLOYMENTS_PATH}/coredns/status", status, MERGE_PATCH)]
         )
 
-    def _serve_deployments(
-        self, process: subprocess.Popen[str], kill_after: int | None = None
-    ) -> CommandCosts:
+    def _serve_deployments(self, process: subprocess.Popen[str]) -> CommandCosts:
         """Mark as Ready each Node that the child process deploys. Return the costs that it prints.
 
-        If ``kill_after`` is set, kill the process after that many deployments, as the next one
-        starts. The result is empty if the process exits without printing its costs.
+        The result is empty if the process exits without printing its costs.
         """
         assert process.stdin is not None
         assert process.stdout is not None
         nodes = {node.name: node for node in self._nodes}
-        deployed = 0
+        is_connected = False
         watchdog = threading.Timer(COMMAND_TIMEOUT_S, process.kill)
         watchdog.start()
         try:
@@ -300,13 +229,10 @@ class SimulatedNodes:
                 if line.startswith("{"):
                     costs: CommandCosts = json.loads(line)
                     return costs
-                if not deployed:
+                if not is_connected:
                     # The API server may have closed the connections during planning.
                     self._raw_client.connect()
-                if deployed == kill_after:
-                    process.kill()
-                    break
-                deployed += 1
+                    is_connected = True
                 node = nodes[line.strip()]
                 self._raw_client.send([build_status_report(node), build_lease_creation(node)])
                 print(file=process.stdin, flush=True)

@@ -10,9 +10,6 @@ from typing import Any
 
 from tests.lab.hosts import lab, on, runner, until
 
-# The limit from the start of a rebooted host's minion until the run has repeated the step.
-MAX_REBOOT_DELAY_S = 30
-
 
 def crash(name: str, host: str, function: str, *arguments: str) -> tuple[Any, float]:
     """Crash a host during its longest state job. Return the report and the time of the crash."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -29,9 +29,7 @@ class Disruption:
 
 
 @contextmanager
-def observe(
-    hosts: Sequence[str], pause_s: float = 0.2, environment: Mapping[str, str] = ENVIRONMENT
-) -> Iterator[Disruption]:
+def observe(hosts: Sequence[str], pause_s: float = 0.2) -> Iterator[Disruption]:
     """Connect through the API proxy of each host while the block runs.
 
     Each host must be a node at the end of the block, and the result is complete only then.
@@ -39,9 +37,7 @@ def observe(
     disruption = Disruption()
     controllers = 0
     with ExitStack() as stack:
-        clients = {
-            host: stack.enter_context(_start_client(host, pause_s, environment)) for host in hosts
-        }
+        clients = {host: stack.enter_context(_start_client(host, pause_s)) for host in hosts}
         for client in clients.values():
             assert client.stdout
             assert client.stdout.readline() == "started\n"
@@ -68,10 +64,8 @@ def assert_unnoticed(disruption: Disruption) -> None:
     assert not disruption.restarts, disruption
 
 
-def _start_client(
-    host: str, pause_s: float, environment: Mapping[str, str]
-) -> subprocess.Popen[str]:
+def _start_client(host: str, pause_s: float) -> subprocess.Popen[str]:
     command = [LAB, "exec", host, "--", PYTHON, "-c", CLIENT.read_text(), str(pause_s)]
     return subprocess.Popen(
-        command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        command, env=ENVIRONMENT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     )

@@ -9,7 +9,7 @@ import json
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
@@ -68,18 +68,14 @@ class Written:
 
 
 @contextmanager
-def writing(port: int = 7443, environment: Mapping[str, str] = ENVIRONMENT) -> Iterator[Written]:
-    """Write to the API while the block runs; the result is complete when the block has ended.
-
-    The client connects to ``port`` on the bootstrap node of the lab that ``environment`` selects.
-    """
+def writing() -> Iterator[Written]:
+    """Write to the API while the block runs; the result is complete when the block has ended."""
     written = Written()
-    script = SCRIPT.replace("7443", str(port))
-    command = [LAB, "exec", "bootstrap", "--", "python3", "-c", script]
+    command = [LAB, "exec", "bootstrap", "--", "python3", "-c", SCRIPT]
     # Nothing reads the output until the end, and a full pipe would stall the client.
     with (
         tempfile.TemporaryFile() as output,
-        subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=output) as process,
+        subprocess.Popen(command, env=ENVIRONMENT, stdin=subprocess.PIPE, stdout=output) as process,
     ):
         try:
             yield written

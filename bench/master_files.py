@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import subprocess
-import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -58,21 +56,3 @@ class SaltMasterFiles:
     def write_pillar(self, pillar: Mapping[str, Any]) -> None:
         """Replace the master's ``metalk8s_expand`` pillar, which declares the nodes."""
         (self.base / "pillar" / "declared.sls").write_text(json.dumps({"metalk8s_expand": pillar}))
-
-    def run(self, *arguments: str, code: int = 0) -> Any:
-        """Run ``salt-run`` with these arguments, and return its parsed JSON output.
-
-        Raise ``RuntimeError`` if the exit code is not ``code``, or if the output is a string, which
-        is how Salt reports an unknown function.
-        """
-        program = str(Path(sys.executable).with_name("salt-run"))
-        command = [program, "-c", str(self.base), "--out=json", *arguments]
-        process = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
-        if process.returncode != code:
-            raise RuntimeError(
-                f"{arguments}: {process.returncode}: {process.stdout}{process.stderr}"
-            )
-        result = json.loads(process.stdout)
-        if isinstance(result, str):
-            raise RuntimeError(f"{arguments}: {result}")
-        return result

@@ -8,7 +8,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from metalk8s_expand.platform.kubernetes.client import Kube
 from tests.integration.apiserver import ApiServer
 from tests.integration.daemons import loopback_network
 from tests.integration.etcd_host import PORTS, Host, Site
@@ -18,11 +17,9 @@ from tests.integration.programs import find
 
 @dataclass(frozen=True)
 class Cluster:
-    """A running API server, with a client for it and a directory for the benchmark's files."""
+    """A running API server, and a directory for the benchmark's files."""
 
     server: ApiServer
-    # This project's client, with administrator rights.
-    kube: Kube
     # A temporary directory, which is deleted when the API server stops.
     root: Path
 
@@ -40,7 +37,7 @@ def run_api_server() -> Iterator[Cluster]:
             host.deploy([], new_cluster=True)
             server = ApiServer(host, root)
             try:
-                yield Cluster(server.wait(), Kube.from_kubeconfig(str(server.admin)), root)
+                yield Cluster(server.wait(), root)
             finally:
                 server.stop()
         finally:

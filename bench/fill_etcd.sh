@@ -1,6 +1,6 @@
 #!/bin/bash
 # Write random values to etcd until its database has at least BYTES bytes, then print its size in bytes.
-# Usage: fill.sh BYTES etcdctl [OPTION ...]
+# Usage: fill_etcd.sh BYTES etcdctl [OPTION ...]
 set -euo pipefail
 
 target=$1
