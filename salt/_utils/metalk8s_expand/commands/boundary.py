@@ -57,6 +57,8 @@ OptsGetter = Callable[[], Mapping[str, Any]]
 FailureHandler = Callable[[str, Mapping[str, object], ExpandError], None]
 
 FUNCTION_PREFIX = "metalk8s_expand."
+# The number of new objects after which Python collects garbage. Its default is 700 or 2,000.
+GC_THRESHOLD = 100_000
 # The options of salt-run that accept any word as their value, by their keys in ``__opts__``.
 FREE_TEXT_OPTIONS = {
     "output": "--out",
@@ -112,8 +114,7 @@ def runner_boundary(
             if is_salt_run(opts):
                 hide_resource_warnings()
                 discard_unread_output()
-                # Otherwise Python spends most of a second on collecting garbage before it exits.
-                atexit.register(gc.freeze)
+                _reduce_garbage_collection()
             if is_called_by_operator(opts):
                 hide_routine_logs()
             caller_kwargs = drop_salt_kwargs(kwargs)
@@ -139,6 +140,13 @@ def runner_boundary(
         return wrapper
 
     return decorate
+
+
+def _reduce_garbage_collection() -> None:
+    """Keep Python from scanning Salt's modules again and again. This affects the whole process."""
+    gc.set_threshold(GC_THRESHOLD)
+    # The collection at exit would take most of a second.
+    atexit.register(gc.freeze)
 
 
 def _build_open_signature(function: Callable[..., object]) -> inspect.Signature:
