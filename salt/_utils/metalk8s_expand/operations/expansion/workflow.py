@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.hosts import duplicates, prepared_hosts
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import read_snapshot
 from metalk8s_expand.deployments.health.verification import COREDNS
@@ -90,6 +91,7 @@ def plan_expansion(
     names = request.selection.resolve(settings)
     with run.keep_alive(interruptible=True), run.cluster.cache_reads():
         run.progress("", "plan", "checking the cluster")
+        _start_search_for_copies(run, settings.select_nodes(names))
         snapshot = read_snapshot(run.cluster)
         raise_if_error(
             preview.check_cluster(run.cluster, snapshot, settings, request, run.earlier_jobs)
@@ -113,6 +115,16 @@ def plan_expansion(
     arguments = {**request.to_saved(settings), "redeployed": plan.requested_redeploys}
     approvals.begin(run, settings, covered, options.plan, arguments, plan.redeployments)
     return PlannedExpansion(expansion, plan, usable, names, cluster_before)
+
+
+def _start_search_for_copies(run: RunContext, nodes: Sequence[NodeSpec]) -> None:
+    """Let the preflight's wait for a second machine overlap the planning.
+
+    Of the hosts that the preflight will check, the prepared ones are known to have a minion.
+    """
+    prepared = prepared_hosts.list_names(run.cluster)
+    addresses = {node.name: node.address for node in nodes if node.name in prepared}
+    duplicates.prefetch_machines(run.cluster, addresses)
 
 
 def adopt_preview(

@@ -86,11 +86,14 @@ class Minions:
         """Publish a read-only function without arguments that a later call will ask for.
 
         This only saves time. It does nothing outside ``ClusterContext.cache_reads``, for many
-        minions, or if the master does not respond at once.
+        minions, if the same job is still collecting returns, or if the master does not respond at
+        once.
         """
         if self._prefetched is None:
             return
         targets = sorted(self.accepted(minions))
+        if self._prefetched.is_collecting(function, targets):
+            return
         if 0 < len(targets) <= MAX_PREFETCH_MINIONS:
             with suppress(SaltException):
                 job = self._open_job(targets, function, [], PREFETCH_REQUEST_TIMEOUT_S)

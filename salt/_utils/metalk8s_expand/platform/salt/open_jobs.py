@@ -94,6 +94,13 @@ class PrefetchedJobs:
         job = self._jobs.get(function)
         return job if job and time.monotonic() - job.published_at < MAX_PREFETCH_AGE_S else None
 
+    def is_collecting(self, function: str, minions: Collection[str]) -> bool:
+        """Return whether a job for these minions is too recent to have all its returns."""
+        job = self._jobs.get(function)
+        if job is None or not job.minions.issuperset(minions):
+            return False
+        return time.monotonic() - job.published_at < SECOND_RETURN_TIMEOUT_S
+
     def close(self) -> None:
         while self._jobs:
             self._jobs.popitem()[1].close()
