@@ -92,4 +92,4 @@ def test_peer_with_an_unknown_subnet_is_still_used(tmp_path, suffix):
     annotations = cluster.node("boot")["metadata"]["annotations"]
     annotations[CALICO_ADDRESS] = cluster.machine("boot").address + suffix
 
-    assert (cluster.expand()["untested"], list_hosts(cluster)) == ([], [NEW, "boot"])
+    assert (cluster.expand()["untested"], list_hosts(cluster)) == ([], ["boot", NEW])

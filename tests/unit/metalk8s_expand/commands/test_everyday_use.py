@@ -251,7 +251,7 @@ def test_client_of_probe_avoids_node_that_refuses_it(make: Make, cause: str) -> 
     with mock.patch.object(call.cluster.kube, "create", wraps=call.cluster.kube.create) as create:
         call.expand("w-1", probe=True)
     specs = [each.args[1].get("spec", {}) for each in create.call_args_list]
-    assert [spec["nodeName"] for spec in specs if "nodeName" in spec] == ["w-1", "other"]
+    assert [spec["nodeName"] for spec in specs if "nodeName" in spec] == ["other", "w-1"]
 
 
 def test_hint_for_busy_node_quotes_digits(make: Make, tmp_path: Path) -> None:

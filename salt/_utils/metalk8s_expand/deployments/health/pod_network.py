@@ -14,8 +14,14 @@ from dataclasses import dataclass, replace
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.hints import Hint
-from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_name, get_taints
-from metalk8s_expand.platform.kubernetes.types import Condition, NodeObject
+from metalk8s_expand.platform.kubernetes.metadata import (
+    get_annotations,
+    get_labels,
+    get_metadata,
+    get_name,
+    get_taints,
+)
+from metalk8s_expand.platform.kubernetes.types import Condition, NodeObject, PodObject
 from metalk8s_expand.platform.problems import Problem, describe_node
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -145,3 +151,12 @@ def _find_condition(node: NodeObject) -> Condition | None:
     by_type = {condition.get("type"): condition for condition in status.get("conditions") or ()}
     found = [by_type[name] for name in releases.NETWORK_CONDITIONS if name in by_type]
     return max(found, key=lambda each: str(each.get("lastHeartbeatTime") or ""), default=None)
+
+
+def is_pending_monitor(pod: PodObject) -> bool:
+    """Return whether this is a Pod of node-problem-detector that has not started yet."""
+    return (
+        get_metadata(pod).get("namespace") == releases.MONITOR_NAMESPACE
+        and get_labels(pod).get("app") == releases.MONITOR_APP
+        and (pod.get("status") or {}).get("phase") == "Pending"
+    )

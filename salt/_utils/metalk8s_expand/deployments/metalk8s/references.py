@@ -44,7 +44,6 @@ log = logging.getLogger(__name__)
 INGRESS_SERVICE = (
     "/api/v1/namespaces/metalk8s-ingress/services/ingress-nginx-control-plane-controller"
 )
-PEERS_NAMESPACE = "metalk8s-monitoring"
 PEERS_CONFIG_MAP = "npd-wp-peers"
 SYSTEM_PODS = "/api/v1/namespaces/kube-system/pods"
 ETCD_SERVERS_FLAG = "--etcd-servers="
@@ -90,7 +89,7 @@ def find_stale_problem_detector_nodes(kube: Kube, _settings: Settings) -> list[s
     """
     config_map = explain_forbidden(
         "read the peers of node-problem-detector",
-        lambda: kube.config_map(PEERS_NAMESPACE, PEERS_CONFIG_MAP),
+        lambda: kube.config_map(releases.MONITOR_NAMESPACE, PEERS_CONFIG_MAP),
     )
     if config_map is None:
         return []
@@ -116,7 +115,7 @@ NODE_LISTS = (
     NodeList(
         "update-problem-detector",
         None,
-        f"the ConfigMap {PEERS_NAMESPACE}/{PEERS_CONFIG_MAP}",
+        f"the ConfigMap {releases.MONITOR_NAMESPACE}/{PEERS_CONFIG_MAP}",
         releases.NETWORK_PEERS,
         find_stale_problem_detector_nodes,
     ),

@@ -74,7 +74,9 @@ NETWORK_CONDITIONS = ("PodNetworkUnavailable", "WorkloadPlaneNetworkUnavailable"
 # runs.
 CONDITIONS_COUNTING_UNFINISHED = ("WorkloadPlaneNetworkUnavailable",)
 NETWORK_TAINT = "node.scality.com/workload-plane-unreachable"
-NETWORK_MONITOR = "node-problem-detector in metalk8s-monitoring"
+MONITOR_NAMESPACE = "metalk8s-monitoring"
+MONITOR_APP = "node-problem-detector"
+NETWORK_MONITOR = f"{MONITOR_APP} in {MONITOR_NAMESPACE}"
 
 # Newer releases annotate a Node with the version being deployed, and the last one fully deployed.
 IN_PROGRESS_ANNOTATION = "metalk8s.scality.com/version-in-progress"

@@ -200,9 +200,10 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     _record_start(expansion, node)
     # From here on, the host may have the cluster's secrets.
     prepared_hosts.forget(expansion.run.cluster, node.name)
-    yield from run_orchestration(
+    deployment = run_orchestration(
         expansion, node, StepName.DEPLOY, ORCHESTRATION, lambda: options, no_ops
     )
+    yield from pod_verification.start_peer_during(expansion, node.name, deployment)
     if learner := expansion.learners.get(node.name):
         # The deployment has normally waited for the promotion, so this returns immediately.
         yield from learner.wait_for_promotion()

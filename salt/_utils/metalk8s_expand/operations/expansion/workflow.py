@@ -175,7 +175,10 @@ def execute_expansion(planned: PlannedExpansion) -> OperationResult:
     # Deploy last, after minions have been reconnected: a deployment may wait for every minion that
     # is down.
     schedule(expansion, changing.without(changing.deploying))
-    canary.deploy_nodes(expansion, changing.only(changing.deploying))
+    try:
+        canary.deploy_nodes(expansion, changing.only(changing.deploying))
+    finally:
+        expansion.pod_test.delete_waiting_pair()
 
     check_cluster = partial(run_final_checks, expansion, plan, planned.names)
     finish_run(expansion, planned.usable, already_unready, check_cluster)

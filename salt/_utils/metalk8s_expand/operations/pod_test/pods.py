@@ -8,11 +8,12 @@ so reading the result needs neither logs nor exec.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
+from contextlib import suppress
 from enum import IntEnum
 
 from metalk8s_expand.cluster.nodes import drain_rules
-from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.errors import ConflictError, UnreachableError
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.parsing.addresses import join_host_port
@@ -54,15 +55,34 @@ fi
 # A check must succeed this many times in a row. One success proves little: with one of two DNS
 # servers unreachable, every other lookup works.
 REQUIRED_SUCCESSES = 20
-# Any HTTP response counts, because the kubelet responds to plain HTTP with an error.
+# Any HTTP response counts, because the kubelet responds to plain HTTP with an error. An attempt
+# that precedes the Service's endpoint hangs for a second, so several loops take turns until the
+# first response. Their number is fixed, because the container has little memory.
 CHECK_SCRIPT = f"""\
 command -v wget || exit 127
+responds() {{
+  case $(wget -S -t 1 -T 3 -O /dev/null "http://$1/" 2>&1) in
+    *HTTP/1.*) return 0 ;;
+    *) return 1 ;;
+  esac
+}}
+marker=${{TMPDIR:-/tmp}}/$0.responded
+for delay in 0 0.2 0.4 0.6 0.8 1; do
+  (
+    sleep $delay
+    until [ -e "$marker" ] || responds "$1"; do sleep 0.2 || sleep 1; done
+    : > "$marker"
+  ) &
+done
+until [ -e "$marker" ]; do sleep 0.1 || sleep 1; done
 successes=0
 while [ $successes -lt {REQUIRED_SUCCESSES} ]; do
-  case $(wget -S -t 1 -T 3 -O /dev/null "http://$1/" 2>&1) in
-    *HTTP/1.*) successes=$((successes + 1)) ;;
-    *) successes=0; sleep 0.2 || sleep 1 ;;
-  esac
+  if responds "$1"; then
+    successes=$((successes + 1))
+  else
+    successes=0
+    sleep 0.2 || sleep 1
+  fi
 done
 """
 # The kubelet stops the Pods of a killed run after this time.
@@ -112,6 +132,7 @@ class PodPair:
         self._owner = owner
         self.node = node
         self.peer = peer
+        # When its latest Pod was created.
         self.created_at = created_at
         self._id = secrets.token_hex(5)
         self._node_pod = f"node-{self._id}"
@@ -124,22 +145,29 @@ class PodPair:
         self._node_states: JsonObject = {}
         self._peer_states: JsonObject = {}
 
-    def create(self, select_image: Callable[[str], str], external_target: str = "") -> None:
-        """Create the objects. The node's Pod must also reach ``external_target``, if given."""
-        node_service = self._create_service(self._node_pod)
+    def start_on_peer(self, image: str) -> None:
+        """Create the peer's Pod. It can pass no check before ``start_on_node``."""
+        checks = {"service": self._create_service(self._node_pod)}
+        self._create_pod(self._peer_pod, self.peer, image, checks)
+
+    def start_on_node(self, image: str, now: float, external_target: str = "") -> None:
+        """Create the node's Pod, which must also reach ``external_target``, if given."""
+        self.created_at = now
         peer_service = self._create_service(self._peer_pod)
         checks = {"service": peer_service, "dns": join_host_port(self._peer_pod, PORT)}
         if external_target:
             checks["external"] = external_target
-        for name, node, targets in (
-            (self._node_pod, self.node, checks),
-            (self._peer_pod, self.peer, {"service": node_service}),
-        ):
-            pod = build_pod(self._build_metadata(name), node, select_image(node), targets)
-            self._kube.create(PODS_PATH, pod)
+        self._create_pod(self._node_pod, self.node, image, checks)
+
+    def is_peer_waiting(self) -> bool:
+        """Return whether the peer's Pod can still run, and none of its containers has exited."""
+        states = self._read_container_states(self._peer_pod, self.peer)
+        return not self.obstacles and not any("terminated" in state for state in states.values())
 
     def delete(self) -> None:
-        delete_objects(self._kube, {"labelSelector": f"probe={self._id}"})
+        # A test's result still holds, and ``PodTest.clean_up`` deletes what remains.
+        with suppress(UnreachableError, ConflictError):
+            delete_objects(self._kube, {"labelSelector": f"probe={self._id}"})
 
     def refresh(self) -> None:
         """Read the Pods, and update ``stage``, ``is_acknowledged`` and ``obstacles``."""
@@ -188,6 +216,9 @@ class PodPair:
 
     def _build_metadata(self, name: str) -> JsonObject:
         return {"name": name, "labels": {OWNER_LABEL: self._owner, "probe": self._id, "pod": name}}
+
+    def _create_pod(self, name: str, node: str, image: str, checks: Mapping[str, str]) -> None:
+        self._kube.create(PODS_PATH, build_pod(self._build_metadata(name), node, image, checks))
 
     def _create_service(self, name: str) -> str:
         """Create the Service of a Pod, and return its address and port."""

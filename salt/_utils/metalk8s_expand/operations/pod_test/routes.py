@@ -69,8 +69,8 @@ class RouteCheck:
         self._unready_read_at = -math.inf
         self._control_tables: Mapping[str, RoutingTable] = {}
         self._controls_read_at = -math.inf
-        # The joining nodes that have passed. Two nodes that join together are a pair like any
-        # other, which the later one checks.
+        # The nodes that have passed. Two nodes that join together are a pair like any other, which
+        # the later one checks.
         self._passed: set[str] = set()
 
     def check(self, name: str, report_wait: Callable[[str], None]) -> Task[RouteStatus]:
@@ -94,6 +94,10 @@ class RouteCheck:
             self._passed.add(name)
             self._reread_peer(name)
         return status
+
+    def has_passed(self, name: str) -> bool:
+        """Return whether a check has found routes on this node, and none missing."""
+        return name in self._passed
 
     def read_status(self, name: str, is_slow: bool = False) -> RouteStatus:
         self._reread_unready_peers()

@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 import secrets
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import cached_property, partial
 
 from metalk8s_expand.cluster.context import ClusterContext
@@ -48,6 +48,8 @@ from metalk8s_expand.runs.scheduler import run_tasks
 log = logging.getLogger(__name__)
 
 POLL_INTERVAL_S = 0.5
+# For as long as a healthy pair may take, because the node's maintenance window waits for it.
+FAST_POLL_INTERVAL_S = 0.1
 # How long a pair of Pods may go without passing another check.
 STALL_TIMEOUT_S = 30.0
 # How long Pods may take to start on a busy host, unless their kubelet reports a failure.
@@ -61,6 +63,8 @@ GRACE_PERIOD_S = 45.0
 # A new namespace rejects Pods until the controller manager has created its ServiceAccount.
 NAMESPACE_TIMEOUT_S = 5.0
 CLEANUP_TIMEOUT_S = 30.0
+# A peer's Pod that has waited longer may reach the end of its lifetime during the test.
+MAX_PEER_AGE_S = pods.POD_LIFETIME_S / 3
 # A test puts up to four Pods on a peer, and a small cluster has only one peer.
 MAX_CONCURRENT_TESTS = 10
 # This many failed controls in a row indicate a cluster-wide obstacle, such as a network policy.
@@ -117,6 +121,7 @@ class PodTest:
         self._namespace_deadline: float | None = None
         self._failed_controls = 0
         self._suspect_peers: set[str] = set()
+        self._waiting_pair: PodPair | None = None
         # The nodes that have passed every check except DNS, which failed without them too.
         self.blocked_by_dns: set[str] = set()
         # What each node's latest test could not show, through no fault of that node.
@@ -164,6 +169,31 @@ class PodTest:
         if result is None and not status.has_responded:
             return _build_inconclusive(name, [UNKNOWN_ROUTES], retry=True)
         return result
+
+    def start_peer(self, name: str) -> Task[None]:
+        """Start the likely peer's Pod for the next test, which then has only one Pod to wait for.
+
+        This only saves time. The caller must finally call ``delete_waiting_pair``.
+        """
+        self.delete_waiting_pair()
+        try:
+            # The test makes its own choice, from the Nodes as they are by then.
+            remote, local = Peers(self._kube.nodes(), self._suspect_peers).choose(name)
+            peer = next(iter([*remote, *local]), None)
+            if peer is None or (yield from self._wait_for_admission(name)):
+                return
+            self._waiting_pair = PodPair(self._kube, self._id, name, peer, self._clock.monotonic())
+            self._waiting_pair.start_on_peer(self._select_image(peer))
+        except (StoppedError, LockedError):
+            raise
+        except ExpandError as error:
+            log.debug("cannot start the peer's test Pod for %s: %s", name, error.summary)
+
+    def delete_waiting_pair(self) -> None:
+        """Delete what ``start_peer`` has created, unless a test has taken it."""
+        if self._waiting_pair:
+            self._waiting_pair.delete()
+            self._waiting_pair = None
 
     def describe_wait(self, name: str) -> str:
         """Say what the node's running test is waiting for. This makes no request."""
@@ -290,7 +320,7 @@ class PodTest:
                     # MetalK8s's deployment may have killed the controller manager.
                     retry = error.retry or "serviceaccount" in error.message
                     return _build_inconclusive(name, [error.summary], retry, error.hint)
-                yield POLL_INTERVAL_S
+                yield FAST_POLL_INTERVAL_S
         return None
 
     def _test_with_peers(self, name: str, peers: Sequence[str]) -> NodeTest:
@@ -365,14 +395,26 @@ class PodTest:
 
     @contextmanager
     def _run_pair(self, node: str, peer: str, external_target: str = "") -> Iterator[PodPair]:
-        pair = PodPair(self._kube, self._id, node, peer, self._clock.monotonic())
+        waiting = self._take_waiting_pair(node, peer)
+        pair = waiting or PodPair(self._kube, self._id, node, peer, self._clock.monotonic())
         try:
-            pair.create(self._select_image, external_target)
+            if not waiting:
+                pair.start_on_peer(self._select_image(peer))
+            pair.start_on_node(self._select_image(node), self._clock.monotonic(), external_target)
             yield pair
         finally:
-            # The result still holds, and ``clean_up`` deletes what remains.
-            with suppress(UnreachableError, ConflictError):
-                pair.delete()
+            pair.delete()
+
+    def _take_waiting_pair(self, node: str, peer: str) -> PodPair | None:
+        """Return the pair from ``start_peer`` if it is the right one and usable, or delete it."""
+        pair = self._waiting_pair
+        if pair and (pair.node, pair.peer) == (node, peer):
+            is_recent = self._clock.monotonic() - pair.created_at < MAX_PEER_AGE_S
+            if is_recent and pair.is_peer_waiting():
+                self._waiting_pair = None
+                return pair
+        self.delete_waiting_pair()
+        return None
 
     def _watch(self, pairs: Sequence[PodPair], timeout: float) -> Task[None]:
         """Poll until a pair passes, none can run, or none makes progress for ``timeout``."""
@@ -390,7 +432,8 @@ class PodTest:
                 deadline = now + timeout
             if Stage.PASSED in stages or all(pair.obstacles for pair in pairs):
                 return
-            if now >= first.created_at + EXPLAIN_AFTER_S and first.stage != explained_stage:
+            is_overdue = now >= first.created_at + EXPLAIN_AFTER_S
+            if is_overdue and first.stage != explained_stage:
                 explained_stage = first.stage
                 has_started = first.stage > Stage.START
                 failure = None if has_started or first.obstacles else first.read_start_failure()
@@ -402,7 +445,7 @@ class PodTest:
                 if not any(pair.is_starting() for pair in recent):
                     return
                 deadline = now + EVENT_POLL_INTERVAL_S
-            yield POLL_INTERVAL_S
+            yield POLL_INTERVAL_S if is_overdue else FAST_POLL_INTERVAL_S
 
 
 def _list_suspects(control: PodPair) -> list[str]:

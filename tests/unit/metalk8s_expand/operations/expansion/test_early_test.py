@@ -1,9 +1,10 @@
-"""The Pod test overlaps the wait for the Pod network's monitor, without changing any verdict."""
+"""The Pod test overlaps the deployment and the wait for the monitor, and no verdict changes."""
 
 import mock
 import pytest
 
 from metalk8s_expand.operations.expansion.verify.early_test import EarlyTest
+from metalk8s_expand.platform.errors import UnreachableError
 from tests.simulation.cluster import Cluster
 
 pytestmark = pytest.mark.heavy
@@ -99,3 +100,96 @@ def test_node_that_cannot_be_tested_yet_is_checked_once_a_second(clock):
         clock.sleep(0.5)
 
     assert can_start.call_count == 10
+
+
+def list_hosts_of_test_pods(cluster):
+    return [pod["spec"]["nodeName"] for pod in cluster.kube.pod_network.created_pods]
+
+
+def during_deployment(cluster, action):
+    cluster.when(lambda: cluster.kube.pod_network.pods, action)
+
+
+def test_only_the_pod_of_the_peer_starts_during_the_deployment(metalk8s):
+    metalk8s.declare("w-1")
+    seen = []
+    metalk8s.when(
+        lambda: metalk8s.nodes_with("kubelet started"),
+        lambda: seen.extend(list_hosts_of_test_pods(metalk8s)),
+    )
+
+    assert metalk8s.expand(probe=True)["ok"]
+    [peer] = seen
+    assert list_hosts_of_test_pods(metalk8s) == [peer, "w-1"]
+
+
+@pytest.mark.parametrize("change", ["cordon", "delete"])
+def test_peer_that_is_no_longer_usable_is_replaced(metalk8s, change):
+    metalk8s.add("w-0")
+    metalk8s.declare("w-1")
+    network = metalk8s.kube.pod_network
+    network.created_pods.clear()
+    changes = {
+        "cordon": lambda: metalk8s.cordon(*list_hosts_of_test_pods(metalk8s)),
+        "delete": network.pods.clear,
+    }
+    during_deployment(metalk8s, changes[change])
+
+    report = metalk8s.expand("w-1")
+
+    first_peer, second_peer, node = list_hosts_of_test_pods(metalk8s)
+    assert (report["ok"], report["untested"], node) == (True, [], "w-1")
+    assert (first_peer == second_peer) == (change == "delete")
+    assert (network.pods, network.services) == ({}, {})
+
+
+def test_stopped_run_deletes_the_pod_of_the_peer(metalk8s):
+    metalk8s.declare("w-1")
+    during_deployment(metalk8s, metalk8s.request_stop)
+
+    assert not metalk8s.expand()["ok"]
+    network = metalk8s.kube.pod_network
+    assert (bool(network.created_pods), network.pods, network.services) == (True, {}, {})
+
+
+def put_pod(site, name, namespace, app, phase):
+    metadata = {"name": name, "namespace": namespace, "labels": {"app": app}}
+    site.kube.put_pod({"metadata": metadata, "status": {"phase": phase}}, "w-1")
+
+
+def put_pods_after_kubelet_start(site):
+    def put():
+        put_pod(site, "waiting", "metalk8s-monitoring", "node-problem-detector", "Pending")
+        put_pod(site, "running", "metalk8s-monitoring", "node-problem-detector", "Running")
+        put_pod(site, "other-app", "metalk8s-monitoring", "exporter", "Pending")
+        put_pod(site, "other-namespace", "default", "node-problem-detector", "Pending")
+
+    site.when(lambda: site.nodes_with("kubelet started"), put)
+
+
+MONITOR_PATCH = "PATCH /api/v1/namespaces/metalk8s-monitoring/pods/waiting"
+
+
+def test_only_a_pending_monitor_is_annotated_and_only_once(site):
+    put_pods_after_kubelet_start(site)
+    report_after(site, 25, "False")
+
+    assert site.expand()["ok"]
+    assert [write for write in site.kube.writes if "/pods/" in write] == [MONITOR_PATCH]
+
+
+def test_monitor_that_cannot_be_annotated_is_awaited(site):
+    put_pods_after_kubelet_start(site)
+    report_after(site, 25, "False")
+    patch = site.kube.merge_patch
+    denied = []
+
+    def deny_pods(path, body):
+        if "/pods/" in path:
+            denied.append(path)
+            raise UnreachableError("forbidden")
+        return patch(path, body)
+
+    with mock.patch.object(site.kube, "merge_patch", deny_pods):
+        assert site.expand()["ok"]
+    assert len(denied) == 1

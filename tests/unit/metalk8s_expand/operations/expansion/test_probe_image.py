@@ -40,8 +40,8 @@ def test_each_pod_on_metalk8s_has_the_image_of_its_nodes_proxy(make_runner: Make
     add_proxy(runner, "w-2", "registry.invalid/metalk8s-1.0/nginx:1-alpine")
 
     assert probe(runner) == [
-        "registry.invalid/metalk8s-2.0/nginx:2-alpine",
         "registry.invalid/metalk8s-1.0/nginx:1-alpine",
+        "registry.invalid/metalk8s-2.0/nginx:2-alpine",
     ]
 
 

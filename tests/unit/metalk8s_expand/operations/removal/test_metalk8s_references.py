@@ -29,7 +29,7 @@ SALTENV = Cluster.saltenv
 INGRESS = releases.CONTROL_PLANE_INGRESS.names[0]
 PEERS = releases.NETWORK_PEERS.names[0]
 SERVICES, _, SERVICE = references.INGRESS_SERVICE.rpartition("/")
-MONITORING = CONFIG_MAPS.format(references.PEERS_NAMESPACE)
+MONITORING = CONFIG_MAPS.format("metalk8s-monitoring")
 BOOT, CP_1, CP_2 = (ADDRESSES[name] for name in ("boot", "cp-1", "cp-2"))
 VIRTUAL_IP = "192.0.2.200"
 

@@ -14,6 +14,7 @@ from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
 from metalk8s_expand.operations.expansion.roles.addition import mark_verified
 from metalk8s_expand.operations.expansion.verify import (
     kubelet_version,
+    monitor_start,
     network_pods,
     pod_verification,
 )
@@ -75,9 +76,7 @@ def _wait_until_healthy(expansion: Expansion, node: NodeSpec, test: EarlyTest) -
     checks_pod_network = expansion.monitors_pod_network and node_plan.enters_service
     bgp = BgpStartup(expansion, node.name)
     if checks_pod_network:
-        report = _wait_for_pod_network(expansion, node, notice, bgp)
-        can_test = partial(_can_test, expansion, node, bgp)
-        yield from call_while_waiting(report, lambda: test.advance(can_test))
+        yield from _test_until_first_report(expansion, node, notice, bgp, test)
 
     find_problems = partial(_find_problems, expansion, node)
     wait = Wait(
@@ -107,6 +106,23 @@ def _wait_until_healthy(expansion: Expansion, node: NodeSpec, test: EarlyTest) -
         yield from pod_verification.verify_pods(expansion, node.name, test, notice)
         run.journal.redeployment_checked(node.name, has_passed=True)
         yield from cordons.end_hold(expansion, node.name)
+
+
+def _test_until_first_report(
+    expansion: Expansion, node: NodeSpec, notice: WaitNotice, bgp: BgpStartup, test: EarlyTest
+) -> Task[None]:
+    """Wait for the monitor of the Pod network, and advance the Pod test meanwhile."""
+    has_retried_monitor = False
+
+    def advance() -> None:
+        nonlocal has_retried_monitor
+        test.advance(partial(_can_test, expansion, node, bgp))
+        # A monitor that started without routes would report a failure until its next check.
+        if not has_retried_monitor and expansion.pod_test.routes.has_passed(node.name):
+            has_retried_monitor = True
+            monitor_start.retry_now(expansion.run, node.name)
+
+    return call_while_waiting(_wait_for_pod_network(expansion, node, notice, bgp), advance)
 
 
 def _find_problems(expansion: Expansion, node: NodeSpec) -> list[Problem]:

@@ -12,6 +12,7 @@ its second test has none. The annotation also records a failure, which only a pa
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import closing
 from functools import partial
 
 from metalk8s_expand.cluster.nodes import roles
@@ -65,6 +66,19 @@ def wait_for_subnet(expansion: Expansion, name: str) -> Task[None]:
             # The API is down, which says nothing about the subnet. The next check waits for it.
             return
         raise
+
+
+def start_peer_during(expansion: Expansion, name: str, deployment: Task[None]) -> Task[None]:
+    """Run a node's deployment, and start the peer's Pod of its test in the pauses.
+
+    That saves a second or two, which only shows if no other node is waiting to enter service.
+    """
+    if expansion.options.probe is False or expansion.unverified != {name}:
+        return (yield from deployment)
+    with closing(deployment), closing(expansion.pod_test.start_peer(name)) as start:
+        for pause in deployment:
+            next(start, None)
+            yield pause
 
 
 def verify_pods(
