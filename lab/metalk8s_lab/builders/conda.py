@@ -45,7 +45,7 @@ PACKAGES = (
     Package(
         f"kubernetes-node-{_KUBERNETES_BUILD}.conda",
         "d1f62e267993e810823d9feecd9937b0295115d285a703e345630a9df4131c16",
-        ("kubelet", "kube-proxy", "kubeadm"),
+        ("kubelet", "kube-proxy"),
     ),
     Package(
         f"kubernetes-client-{_KUBERNETES_BUILD}.conda",
