@@ -18,6 +18,7 @@ import functools
 import gc
 import inspect
 import logging
+import os
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from contextlib import contextmanager
 from typing import Any, ParamSpec, TypedDict, TypeVar
@@ -57,8 +58,9 @@ OptsGetter = Callable[[], Mapping[str, Any]]
 FailureHandler = Callable[[str, Mapping[str, object], ExpandError], None]
 
 FUNCTION_PREFIX = "metalk8s_expand."
-# The number of new objects after which Python collects garbage. Its default is 700 or 2,000.
-GC_THRESHOLD = 100_000
+# Young objects are collected far less often than by default. The older generations then need lower
+# thresholds, or a long run would hardly ever collect them.
+GC_THRESHOLDS = (50_000, 2, 2)
 # The options of salt-run that accept any word as their value, by their keys in ``__opts__``.
 FREE_TEXT_OPTIONS = {
     "output": "--out",
@@ -142,9 +144,12 @@ def runner_boundary(
     return decorate
 
 
+@functools.cache
 def _reduce_garbage_collection() -> None:
     """Keep Python from scanning Salt's modules again and again. This affects the whole process."""
-    gc.set_threshold(GC_THRESHOLD)
+    # Many orchestrations run at once, so their memory matters more than their speed.
+    os.register_at_fork(after_in_child=functools.partial(gc.set_threshold, *gc.get_threshold()))
+    gc.set_threshold(*GC_THRESHOLDS)
     # The collection at exit would take most of a second.
     atexit.register(gc.freeze)
 
