@@ -91,7 +91,7 @@ def plan_expansion(
     names = request.selection.resolve(settings)
     with run.keep_alive(interruptible=True), run.cluster.cache_reads():
         run.progress("", "plan", "checking the cluster")
-        _start_search_for_copies(run, settings.select_nodes(names))
+        _start_search_for_duplicates(run, settings.select_nodes(names))
         snapshot = read_snapshot(run.cluster)
         raise_if_error(
             preview.check_cluster(run.cluster, snapshot, settings, request, run.earlier_jobs)
@@ -117,7 +117,7 @@ def plan_expansion(
     return PlannedExpansion(expansion, plan, usable, names, cluster_before)
 
 
-def _start_search_for_copies(run: RunContext, nodes: Sequence[NodeSpec]) -> None:
+def _start_search_for_duplicates(run: RunContext, nodes: Sequence[NodeSpec]) -> None:
     """Let the preflight's wait for a second machine overlap the planning.
 
     Of the hosts that the preflight will check, the prepared ones are known to have a minion.

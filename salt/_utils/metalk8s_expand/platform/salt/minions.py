@@ -94,6 +94,8 @@ class Minions:
         targets = sorted(self.accepted(minions))
         if self._prefetched.is_collecting(function, targets):
             return
+        # If the new job fails, the old one must not pass for it.
+        self._prefetched.discard(function)
         if 0 < len(targets) <= MAX_PREFETCH_MINIONS:
             with suppress(SaltException):
                 job = self._open_job(targets, function, [], PREFETCH_REQUEST_TIMEOUT_S)

@@ -86,9 +86,12 @@ class PrefetchedJobs:
         self._jobs: dict[str, OpenJob] = {}
 
     def add(self, function: str, job: OpenJob) -> None:
-        if function in self._jobs:
-            self._jobs[function].close()
+        """Store a job. The caller must first ``discard`` any earlier one."""
         self._jobs[function] = job
+
+    def discard(self, function: str) -> None:
+        if job := self._jobs.pop(function, None):
+            job.close()
 
     def find(self, function: str) -> OpenJob | None:
         job = self._jobs.get(function)

@@ -188,3 +188,12 @@ def test_prefetch_keeps_only_a_job_that_is_still_collecting(master, cluster, fir
         cluster.minions().prefetch(["a"], PING)
         assert cluster.minions().collect_all_returns(["a"], PING, timeout_s=10) == {"a": [0.1]}
     assert len(master.published) == jobs
+
+
+def test_old_job_does_not_stand_in_for_a_failed_prefetch(master, cluster):
+    with cluster.cache_reads():
+        cluster.minions().prefetch(["a"], PING)
+        master.clock.sleep(5)
+        with mock.patch("salt.client.get_local_client", side_effect=SaltClientError("down")):
+            cluster.minions().prefetch(["a"], PING)
+        assert cluster.minions().run_job(["a"], PING, []) == {"a": "again"}
