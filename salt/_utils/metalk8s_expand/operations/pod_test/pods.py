@@ -66,7 +66,7 @@ responds() {{
     *) return 1 ;;
   esac
 }}
-marker=${{TMPDIR:-/tmp}}/$0.responded
+marker=$0.responded
 for delay in 0 0.2 0.4 0.6 0.8 1; do
   (
     sleep $delay
@@ -85,8 +85,10 @@ while [ $successes -lt {REQUIRED_SUCCESSES} ]; do
   fi
 done
 """
-# The kubelet stops the Pods of a killed run after this time.
-POD_LIFETIME_S = 600
+# How long the peer's Pod may have existed when the node's Pod is created.
+MAX_PEER_AGE_S = 300
+# The kubelet stops the Pods of a killed run after this time. A test takes less than 600 seconds.
+POD_LIFETIME_S = MAX_PEER_AGE_S + 600
 # The resolver's own retries would hide lost queries.
 DNS_OPTIONS = [{"name": "attempts", "value": "1"}, {"name": "timeout", "value": "2"}]
 # These meet the Pod Security Standard "restricted". The user is "nobody".
@@ -159,7 +161,7 @@ class PodPair:
             checks["external"] = external_target
         self._create_pod(self._node_pod, self.node, image, checks)
 
-    def is_peer_waiting(self) -> bool:
+    def is_peer_usable(self) -> bool:
         """Return whether the peer's Pod can still run, and none of its containers has exited."""
         states = self._read_container_states(self._peer_pod, self.peer)
         return not self.obstacles and not any("terminated" in state for state in states.values())
@@ -312,6 +314,7 @@ def build_pod(metadata: JsonObject, node: str, image: str, checks: Mapping[str, 
             "image": image,
             "imagePullPolicy": "IfNotPresent",
             "command": command,
+            "workingDir": "/tmp",
             "resources": RESOURCES,
             "securityContext": CONTAINER_SECURITY,
             "volumeMounts": [{"name": "tmp", "mountPath": "/tmp"}],

@@ -63,8 +63,6 @@ GRACE_PERIOD_S = 45.0
 # A new namespace rejects Pods until the controller manager has created its ServiceAccount.
 NAMESPACE_TIMEOUT_S = 5.0
 CLEANUP_TIMEOUT_S = 30.0
-# A peer's Pod that has waited longer may reach the end of its lifetime during the test.
-MAX_PEER_AGE_S = pods.POD_LIFETIME_S / 3
 # A test puts up to four Pods on a peer, and a small cluster has only one peer.
 MAX_CONCURRENT_TESTS = 10
 # This many failed controls in a row indicate a cluster-wide obstacle, such as a network policy.
@@ -177,7 +175,7 @@ class PodTest:
         """
         self.delete_waiting_pair()
         try:
-            # The test makes its own choice, from the Nodes as they are by then.
+            # The test makes its own choice, which may differ once the node's subnet is known.
             remote, local = Peers(self._kube.nodes(), self._suspect_peers).choose(name)
             peer = next(iter([*remote, *local]), None)
             if peer is None or (yield from self._wait_for_admission(name)):
@@ -409,8 +407,8 @@ class PodTest:
         """Return the pair from ``start_peer`` if it is the right one and usable, or delete it."""
         pair = self._waiting_pair
         if pair and (pair.node, pair.peer) == (node, peer):
-            is_recent = self._clock.monotonic() - pair.created_at < MAX_PEER_AGE_S
-            if is_recent and pair.is_peer_waiting():
+            is_recent = self._clock.monotonic() - pair.created_at < pods.MAX_PEER_AGE_S
+            if is_recent and pair.is_peer_usable():
                 self._waiting_pair = None
                 return pair
         self.delete_waiting_pair()

@@ -24,9 +24,11 @@ def start_check(tmp_path):
         wget.write_text(f"#!/bin/sh\n{count}\n{script}\n")
         wget.chmod(0o755)
         pod = pods.build_pod({}, "node", "image", {"service": "192.0.2.1:8080"})
-        environment = {"PATH": f"{tmp_path}:{os.defpath}", "TMPDIR": str(tmp_path)}
+        environment = {"PATH": f"{tmp_path}:{os.defpath}"}
         command = pod["spec"]["containers"][1]["command"]
-        started.append(subprocess.Popen(command, env=environment, start_new_session=True))
+        started.append(
+            subprocess.Popen(command, cwd=tmp_path, env=environment, start_new_session=True)
+        )
         return started[-1]
 
     yield start
