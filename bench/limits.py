@@ -27,8 +27,8 @@ class Guard:
         return self.median + self.noise
 
 
-PLAN = Guard("plan / salt-run test.arg", 2.63, 0.2)
-WORKER = Guard("expand of one prepared worker / its deploy step", 1.58, 0.12)
+PLAN = Guard("plan / salt-run test.arg", 1.83, 0.2)
+WORKER = Guard("expand of one prepared worker / its deploy step", 1.33, 0.08)
 
 WINDOW = Guard("expand of six prepared nodes / deploy_node by hand", 0.24, 0.04)
 FAILED_CONNECTIONS = Guard(
