@@ -37,14 +37,11 @@ ADDED_DECLARATIONS = "".join(
 )
 # After a rollback, the Salt master's twelve workers load their modules on their first requests,
 # which takes eight CPU seconds in total. A long-running master has already paid that cost, so this
-# script keeps it out of the measurement.
+# script keeps it out of the measurement. The workers take requests in turn. One job sends them all,
+# because concurrent jobs of a Salt 3006.27 minion lose each other's responses.
 WARM_UP_MASTER = f"""
 import salt.client
-client = salt.client.LocalClient()
-for _ in range(2):
-    for _ in range(11):
-        client.cmd_async("{BOOTSTRAP}", "pillar.items")
-    client.cmd("{BOOTSTRAP}", "pillar.items")
+salt.client.LocalClient().cmd("{BOOTSTRAP}", ["pillar.items"] * 24, [[]] * 24, timeout=120)
 """
 
 
