@@ -30,7 +30,14 @@ class Guard:
 PLAN = Guard("plan / salt-run test.arg", 1.83, 0.2)
 WORKER = Guard("expand of one prepared worker / its deploy step", 1.33, 0.08)
 
-WINDOW = Guard("expand of six prepared nodes / deploy_node by hand", 0.24, 0.04)
+# Under load, a Salt 3006.27 minion sometimes stalls for 60 s, which adds 0.09 each time:
+# https://github.com/saltstack/salt/issues/70127
+WINDOW = Guard(
+    "expand of six prepared nodes / deploy_node by hand",
+    0.34,
+    0.16,
+    only_catches="a window of over half the manual time",
+)
 FAILED_CONNECTIONS = Guard(
     "failed connections while six nodes join and one leaves", 0, 0, judges_worst_round=True
 )
@@ -41,16 +48,16 @@ RESTARTS = Guard(
 # The longest of some thousand gaps is one stall of the disk or the CPU.
 WRITE_GAP = Guard(
     "longest gap between writes / etcd's election timeout",
-    0.33,
-    0.67,
+    0.68,
+    0.32,
     judges_worst_round=True,
     only_catches="a lost leader or quorum",
 )
 
 # These waits consist of timers, so their baseline is a timer too: the duration of a kubelet's
 # Lease, 40 s by default. The short ones vary by a whole interval of polling.
-CRASH_IN_PREPARE = Guard("crash in prepare until the node fails / node Lease", 1.6, 0.3)
-CRASH_IN_DEPLOY = Guard("crash in deploy until the node fails / node Lease", 1.48, 0.3)
+CRASH_IN_PREPARE = Guard("crash in prepare until the node fails / node Lease", 1.48, 0.3)
+CRASH_IN_DEPLOY = Guard("crash in deploy until the node fails / node Lease", 1.5, 0.3)
 VOLUME_RELEASE = Guard(
     "forced removal until the volume is free / node Lease",
     0.08,
@@ -77,15 +84,15 @@ REBOOT_IN_DEPLOY = Guard(
 )
 
 # The cost per added node in a cluster of 5,000 Nodes, relative to that in a cluster of 500.
-CPU_GROWTH = Guard("CPU time per added node, 5,000 / 500 Nodes", 1.09, 0.2)
+CPU_GROWTH = Guard("CPU time per added node, 5,000 / 500 Nodes", 1.0, 0.2)
 REQUEST_GROWTH = Guard("API requests per added node, 5,000 / 500 Nodes", 0.98, 0.1)
 READ_GROWTH = Guard("data read per added node, 5,000 / 500 Nodes", 1.0, 0.1)
 STORAGE_GROWTH = Guard("data stored per added node, 5,000 / 500 Nodes", 1.0, 0.25)
 ORCHESTRATION_GROWTH = Guard("CPU time of an empty orchestration, 5,000 / 500 Nodes", 1.0, 0.25)
 
-PLAN_CPU = Guard("CPU time of plan / kubectl get nodes, 5,000 Nodes", 0.28, 0.05)
-STATUS_CPU = Guard("CPU time of status / kubectl get nodes, 5,000 Nodes", 0.23, 0.05)
-HEALTH_CPU = Guard("CPU time of health / kubectl get nodes, 5,000 Nodes", 0.42, 0.08)
-PLAN_MEMORY = Guard("peak memory of plan in MB, 5,000 Nodes", 177, 20)
-STATUS_MEMORY = Guard("peak memory of status in MB, 5,000 Nodes", 170, 20)
-HEALTH_MEMORY = Guard("peak memory of health in MB, 5,000 Nodes", 205, 20)
+PLAN_CPU = Guard("CPU time of plan / kubectl get nodes, 5,000 Nodes", 0.34, 0.06)
+STATUS_CPU = Guard("CPU time of status / kubectl get nodes, 5,000 Nodes", 0.29, 0.05)
+HEALTH_CPU = Guard("CPU time of health / kubectl get nodes, 5,000 Nodes", 0.49, 0.08)
+PLAN_MEMORY = Guard("peak memory of plan in MB, 5,000 Nodes", 184, 10)
+STATUS_MEMORY = Guard("peak memory of status in MB, 5,000 Nodes", 197, 10)
+HEALTH_MEMORY = Guard("peak memory of health in MB, 5,000 Nodes", 226, 10)

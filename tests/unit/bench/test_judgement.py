@@ -15,7 +15,14 @@ from bench.rows import Row, Sample, compare
 
 GUARDS = {name: guard for name, guard in vars(limits).items() if isinstance(guard, Guard)}
 COUNTS = ("FAILED_CONNECTIONS", "RESTARTS")
-NOISY = ("WRITE_GAP", "VOLUME_RELEASE", "OLD_PODS", "REBOOT_IN_PREPARE", "REBOOT_IN_DEPLOY")
+NOISY = (
+    "WINDOW",
+    "WRITE_GAP",
+    "VOLUME_RELEASE",
+    "OLD_PODS",
+    "REBOOT_IN_PREPARE",
+    "REBOOT_IN_DEPLOY",
+)
 GUARD = Guard("ours / theirs", median=2, noise=0.25)
 
 
