@@ -354,6 +354,12 @@ DROPPED_CHECKS = {
         "keeps_the_control_plane",
         ("operations.expansion.steps:wait_for_control_plane", "poll_problems(", "() and ("),
     ),
+    "a voter restarts long after the health check": (
+        "restore_deleted_master",
+        world.HOST_DIES,
+        "keeps_the_control_plane",
+        ("operations.expansion.steps:deploy_node", "_recheck_control_plane(expansion, node)", "()"),
+    ),
 }
 
 

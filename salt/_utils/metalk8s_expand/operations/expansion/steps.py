@@ -197,6 +197,7 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     yield from prepare_drain(expansion, node.name)
     if expansion.options.probe is not False:
         yield from pod_verification.mark_pending(expansion, node.name)
+    yield from _recheck_control_plane(expansion, node)
     _record_start(expansion, node)
     # From here on, the host may have the cluster's secrets.
     prepared_hosts.forget(expansion.run.cluster, node.name)
@@ -210,6 +211,12 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     elif node.name in journal.record.host_learners:
         journal.forget_learner(node.name)
     _record_success(expansion, node)
+
+
+def _recheck_control_plane(expansion: Expansion, node: NodeSpec) -> Task[None]:
+    """Repeat the health step if the deployment may restart a voter. Minutes may have passed."""
+    if node.is_etcd and node.name not in expansion.learners:
+        yield from wait_for_control_plane(expansion, node)
 
 
 def _record_start(expansion: Expansion, node: NodeSpec) -> None:

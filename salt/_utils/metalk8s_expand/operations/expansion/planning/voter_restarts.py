@@ -87,9 +87,12 @@ def _may_restart_member(
 ) -> bool:
     """Return whether deploying this node has to be treated as a restart of its etcd member.
 
-    A deployment that only completes an earlier one writes the same Pod again, unless the membership
-    has changed. That must be allowed, or no run could resume adding a second voter.
+    With three voters it always is, because the operator can repair the others first. With two, no
+    run could then resume adding the second one. So a deployment that only completes an earlier one
+    is allowed if it writes the same Pod again, which it does unless the membership has changed.
     """
+    if len(quorum.list_voters(members)) >= MIN_VOTERS_FOR_RESTART:
+        return True
     new_roles = node_plan.role_change.new_roles
     if new_roles and ETCD not in new_roles:
         return True
@@ -99,9 +102,8 @@ def _may_restart_member(
         return False
     initial_cluster = _read_initial_cluster(cluster, node_plan.name)
     if initial_cluster is None:
-        # With three voters, the operator can repair the third one first. With two, there is no such
-        # option, and only the deployment can repair the kubelet that would report the Pod.
-        return len(quorum.list_voters(members)) > 2
+        # Only the deployment can repair the kubelet that would report the Pod.
+        return False
     return initial_cluster != {
         f"{member.name}={url}" for member in members if member.name for url in member.peer_urls[:1]
     }
