@@ -160,8 +160,15 @@ def _find_omissions(cluster, outcome, health):
         is_left = (
             name in cluster.kube.nodes_by_name and Event("node deleted", name) not in outcome.events
         )
-        if has_begun and is_left and f"{outcome.function} {name}" not in " ".join(health.advice):
+        is_open = has_begun and is_left and not _is_uncordoned_by_another(cluster, outcome, name)
+        if is_open and f"{outcome.function} {name}" not in " ".join(health.advice):
             yield f"health does not suggest {outcome.function} {name}"
+
+
+def _is_uncordoned_by_another(cluster, outcome, name):
+    """Return whether the command has only cordoned a node, which is schedulable nevertheless."""
+    has_cordoned = outcome.own_events.count(Event("cordon changed", name)) == 1
+    return has_cordoned and not cluster.node(name)["spec"].get("unschedulable")
 
 
 def _summarize(cluster, outcome):
