@@ -7,7 +7,7 @@ from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.platform.errors import ConflictError
 from metalk8s_expand.platform.kubernetes.metadata import get_labels
 from tests.simulation import situations, world
-from tests.simulation.cluster import SPARE_ADDRESS, STANDALONE
+from tests.simulation.cluster import METALK8S, SPARE_ADDRESS, STANDALONE
 from tests.simulation.machines import MINION, Machine
 
 pytestmark = pytest.mark.heavy
@@ -322,3 +322,34 @@ def test_host_returns_just_before_its_last_pod_is_released(operator, cluster):
 
     assert "node-is-alive" in operator.execute(command).codes
     assert "w-1" in cluster.kube.nodes_by_name
+
+
+def test_removed_host_returns_before_its_successor_is_registered(operator, cluster):
+    old_machine = cluster.machine("cp-1")
+    command = situations.SITUATIONS["replace_dead_master"](cluster)
+    cluster.run_until_killed(command, lambda: cluster.nodes_with("node deleted"), with_jobs=True)
+    cluster.boot_removed(old_machine)
+    operator.wait_until_idle()
+
+    for observer in ("health", "status"):
+        assert "remove_node cp-1" not in operator.run(observer).advice
+    refusal = operator.run(command)
+    assert refusal.exit_code
+    assert operator.follow_advice(refusal, is_repaired=True)[-1].exit_code == 0
+    assert cluster.machine("cp-1").address == SPARE_ADDRESS
+
+
+def test_key_of_a_returned_host_is_in_the_way_of_its_successor(tmp_path):
+    operator = situations.create_operator(tmp_path, METALK8S)
+    cluster = operator.cluster
+    old_machine = cluster.machine("cp-1")
+    command = situations.SITUATIONS["replace_dead_master"](cluster)
+    cluster.when(
+        lambda: cluster.nodes_with("preparation started"), lambda: cluster.keys.receive(old_machine)
+    )
+    assert operator.execute(command).exit_code == 8
+
+    [error] = operator.run(command).errors
+    [problem] = error["problem_details"]
+    assert problem["commands"] == ["salt-key --delete cp-1"]
+    assert_recovers(operator, command)

@@ -50,7 +50,9 @@ COMMAND_IN_PROSE = re.compile(rf"\brun ({'|'.join(RUNS)}) with \w+=")
 
 
 def names_an_outside_cause(outcome):
-    return not OUTSIDE_CAUSES.isdisjoint(outcome.codes)
+    # No command may wipe a returned host whose name a replacement is about to use.
+    must_power_off = "removed-host-returned" in outcome.codes and outcome.new_name in outcome.names
+    return must_power_off or not OUTSIDE_CAUSES.isdisjoint(outcome.codes)
 
 
 def follows_a_declaration(outcome, command):
@@ -119,6 +121,8 @@ def compare(request, suggestion):
     ):
         applies = function != "plan" or option == "max_parallel"
         applies &= option != "max_parallel" or len(list_names(suggestion)) != 1
+        # The same nodes can be given without their keyword.
+        applies &= option != "nodes" or list_names(suggestion) != list_names(request)
         if applies and option not in TRANSIENT_OPTIONS and keywords.get(option) != value:
             yield f"{suggestion} drops {option}"
 

@@ -8,6 +8,7 @@ from collections import Counter
 from itertools import groupby
 
 from metalk8s_expand.cluster.nodes import manifest
+from tests.fakes.keys import FakeKeys
 from tests.simulation import advice, goals, invariants, world
 from tests.simulation.cluster import COPY_ADDRESS, parse_command
 from tests.simulation.faults import Process
@@ -250,13 +251,20 @@ class Operator:
 
     def _use_kubectl(self, outcome):
         """Lift the cordons that an error names as its cause. Return whether there were any."""
-        problems = [each for error in outcome.errors for each in error["problem_details"]]
-        commands = [line for problem in problems for line in problem["commands"]]
-        uncordons = [line for line in commands if line.startswith("kubectl uncordon ")]
+        uncordons = _select_manual_commands(outcome, "kubectl uncordon ")
         for line in uncordons:
             self.story.append(f"$ {line}")
             self.cluster.uncordon(line.split()[-1])
         return bool(uncordons)
+
+    def _use_salt_key(self, outcome):
+        """Delete the keys that an error says are in the way, which no node may be using."""
+        keys = self.cluster.keys
+        for line in _select_manual_commands(outcome, "salt-key --delete "):
+            name = line.split()[-1]
+            self.story.append(f"$ {line}")
+            self.require("gives_harmless_advice", [line] if keys.is_accepted(name) else [])
+            FakeKeys.delete(keys, name)
 
     def _list_options(self, outcome):
         """Return the suggestions that an operator would choose from, in their order."""
@@ -309,6 +317,7 @@ class Operator:
     def _work_by_hand(self, outcome):
         """Scrap a copy, or a host that is to go and whose address nothing records."""
         self._use_kubectl(outcome)
+        self._use_salt_key(outcome)
         self._restore_login(outcome)
         self._declare_successor(outcome)
         for error in outcome.errors:
@@ -383,6 +392,11 @@ class Operator:
                     yield f"{command}: {error['text']}"
                 else:
                     _accepted_commands.add(shape)
+
+
+def _select_manual_commands(outcome, prefix):
+    problems = [each for error in outcome.errors for each in error["problem_details"]]
+    return [line for each in problems for line in each["commands"] if line.startswith(prefix)]
 
 
 def _describe(outcome, failed_request):

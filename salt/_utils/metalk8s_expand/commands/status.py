@@ -112,7 +112,9 @@ def status(
         observed = read_nodes(ctx.cluster)
         overview = read_overview(ctx.cluster, list(observed.values()), ctx.clock.now())
         _add_problems(configuration, find_queue_problems(ctx.opts, kube, ctx.clock.now()))
-        survey = duplicates.find_duplicates(ctx.cluster, node_objects=observed)
+        survey = duplicates.find_duplicates(
+            ctx.cluster, node_objects=observed, declared=settings.nodes
+        )
         _add_problems(configuration, survey.problems + survey.warnings)
         current_run = describe_current_run(kube, leases, ctx.clock.now())
         certificates = {}

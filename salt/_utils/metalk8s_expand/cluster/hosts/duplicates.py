@@ -103,18 +103,19 @@ def find_duplicates(
     joining: Container[str] = (),
     timeout_s: float = FIRST_RETURN_TIMEOUT_S,
     removed: str = "",
+    declared: Mapping[str, NodeSpec] = {},
 ) -> Survey:
     """Look for copies and returned hosts of the nodes in ``queried``, which has their addresses.
 
     With ``node_objects``, the Nodes that the caller has read, returned hosts of any name count.
     ``joining`` has the names that the caller is about to put in service. A minion that is silent
     for ``timeout_s`` is unresponsive. The node ``removed`` is about to lose its minion key, and its
-    host to be wiped.
+    host to be wiped. No wipe is suggested for a name that is ``declared`` for another host.
     """
     names = set(queried)
     if node_objects is not None:
         names = abandoned_hosts.list_names(cluster) | cluster.keys().list_denied()
-    survey = find_returned_hosts(cluster, sorted(names), node_objects or {}, joining)
+    survey = find_returned_hosts(cluster, sorted(names), node_objects or {}, joining, declared)
     staying = {name: address for name, address in queried.items() if name != removed}
     _add_copies(survey, queried, list_machines(cluster, staying, timeout_s))
     survey.duplicates = [
@@ -180,6 +181,7 @@ def find_returned_hosts(
     names: Sequence[str],
     node_objects: Mapping[str, NodeObject],
     joining: Container[str] = (),
+    declared: Mapping[str, NodeSpec] = {},
 ) -> Survey:
     """Look for the returned hosts of these names."""
     survey = Survey()
@@ -193,8 +195,9 @@ def find_returned_hosts(
     for name, hosts in suspects.items():
         is_name_taken = keys.is_accepted(name)
         hint = _build_hint(keys, name, is_name_taken, name in denied)
-        if name in joining and not is_name_taken:
-            # The report repeats this after the run, when remove_node would wipe the new node.
+        has_successor = name in declared and declared[name].address not in hosts
+        if (name in joining or has_successor) and not is_name_taken:
+            # Once the new node has joined, remove_node would wipe that one.
             hint = Hint("power it off, unless it is the declared host")
         for address, has_sent_key in hosts.items():
             if (name, address) in running:

@@ -12,6 +12,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
+from itertools import filterfalse
 from typing import Any
 
 from metalk8s_expand.cluster.config import cluster_values
@@ -91,6 +92,7 @@ def collect_cluster_facts(
         etcd_peers=_find_etcd_peers(active_nodes, members),
         down_members=frozenset(member.name for member in members or () if member.healthy is None),
         keys={name: compute_fingerprint(key) for name, key in minion_keys.items()},
+        unaccepted_minions=frozenset(filterfalse(cluster.keys().is_accepted, minion_keys)),
         master_key=read_master_fingerprint(cluster.opts),
         master_python=get_python_version(),
         compiled_files=list_compiled_files(str(cluster.opts.get("thin_extra_mods") or "")),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import chain
 
 from metalk8s_expand.cluster.certificates import expiry
@@ -211,11 +212,17 @@ class _Checks:
             # Another check reports a node that is not at its declared address.
             if address and (node is None or node.address == address):
                 queried[name] = address
+        search = partial(
+            duplicates.find_duplicates,
+            self.cluster,
+            node_objects=self.observed,
+            declared=self.settings.nodes,
+        )
         try:
-            return duplicates.find_duplicates(self.cluster, queried, self.observed), []
+            return search(queried), []
         except UnreachableError as error:
             failure = error.as_problem.prepend("cannot look for copies of the hosts: ")
-            return duplicates.find_duplicates(self.cluster, node_objects=self.observed), [failure]
+            return search(), [failure]
 
     def check_cluster(self, leaving: Collection[str]) -> list[Problem]:
         declared, members = self.settings.nodes, self.overview.members

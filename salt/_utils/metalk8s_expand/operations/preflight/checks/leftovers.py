@@ -267,22 +267,10 @@ def check_stale_node(host: CheckContext) -> CheckFailure | None:
     if key_conflict := _find_key_conflict(host):
         conflicts.append(key_conflict)
     if conflicts:
-        condition = "that node is still in use"
-        if preparation := host.cluster.preparations.get(host.name):
-            condition = f"the host that was prepared at {preparation.address} is another machine"
-        hint = Hint(
-            f"if {condition}, correct this node's name or address; if its host is permanently"
-            " gone or was reinstalled: ",
-            build_command("remove_node", host.name, force=True),
-        )
-        if not host.node.arguments:
-            hint = Hint(
-                hint, "; to replace it with this host: ", build_command("replace_node", host.name)
-            )
         return CheckFailure(
             "; ".join(conflicts),
             "a new name, or the name of this host",
-            hint,
+            _explain_how_to_free_name(host, node),
             code="stale-node-name-taken",
         )
     if node.deployed and not (node.machine_id and require_fact(machine_id, "machine_id")):
@@ -294,6 +282,27 @@ def check_stale_node(host: CheckContext) -> CheckFailure | None:
             ),
         )
     return None
+
+
+def _explain_how_to_free_name(host: CheckContext, node: ExistingNode) -> Hint:
+    if host.name in host.cluster.unaccepted_minions and not node.deployed:
+        # There is no node to remove or replace. A removed host that starts again leaves such a key.
+        return Hint(
+            "the master has not accepted that key; power off the machine that sent it, then delete"
+            " the key on the Salt master: ",
+            Command(f"salt-key --delete {host.name}"),
+        )
+    condition = "that node is still in use"
+    if preparation := host.cluster.preparations.get(host.name):
+        condition = f"the host that was prepared at {preparation.address} is another machine"
+    hint = Hint(
+        f"if {condition}, correct this node's name or address; if its host is permanently"
+        " gone or was reinstalled: ",
+        build_command("remove_node", host.name, force=True),
+    )
+    if host.node.arguments:
+        return hint
+    return Hint(hint, "; to replace it with this host: ", build_command("replace_node", host.name))
 
 
 def _find_key_conflict(host: CheckContext) -> str | None:
