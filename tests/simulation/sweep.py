@@ -166,7 +166,7 @@ def _find_omissions(cluster, outcome, health):
 
 
 def _is_uncordoned_by_another(cluster, outcome, name):
-    """Return whether the command has only cordoned a node, which is schedulable nevertheless."""
+    """Return whether someone else has uncordoned the node since the command cordoned it."""
     has_cordoned = outcome.own_events.count(Event("cordon changed", name)) == 1
     return has_cordoned and not cluster.node(name)["spec"].get("unschedulable")
 

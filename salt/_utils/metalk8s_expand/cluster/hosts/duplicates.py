@@ -197,7 +197,7 @@ def find_returned_hosts(
         hint = _build_hint(keys, name, is_name_taken, name in denied)
         has_successor = name in declared and declared[name].address not in hosts
         if (name in joining or has_successor) and not is_name_taken:
-            # Once the new node has joined, remove_node would wipe that one.
+            # The operator may follow this hint later, when remove_node would wipe the new node.
             hint = Hint("power it off, unless it is the declared host")
         for address, has_sent_key in hosts.items():
             if (name, address) in running:

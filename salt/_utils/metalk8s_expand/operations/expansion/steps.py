@@ -214,7 +214,10 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
 
 
 def _recheck_control_plane(expansion: Expansion, node: NodeSpec) -> Task[None]:
-    """Repeat the health step if the deployment may restart a voter. Minutes may have passed."""
+    """Repeat the health step before deploying an etcd node that does not join as a learner.
+
+    The deployment may restart a voter, and another member may have failed since the first check.
+    """
     if node.is_etcd and node.name not in expansion.learners:
         yield from wait_for_control_plane(expansion, node)
 

@@ -87,9 +87,10 @@ def _may_restart_member(
 ) -> bool:
     """Return whether deploying this node has to be treated as a restart of its etcd member.
 
-    With three voters it always is, because the operator can repair the others first. With two, no
-    run could then resume adding the second one. So a deployment that only completes an earlier one
-    is allowed if it writes the same Pod again, which it does unless the membership has changed.
+    With three or more voters, every deployment counts as a restart, because the operator can repair
+    the other members first. With fewer, that rule would prevent a run from resuming the addition of
+    the second voter. A resumed deployment then counts only if the membership has changed, since it
+    otherwise writes the same Pod manifest again.
     """
     if len(quorum.list_voters(members)) >= MIN_VOTERS_FOR_RESTART:
         return True

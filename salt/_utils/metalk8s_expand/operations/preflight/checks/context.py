@@ -216,7 +216,7 @@ class ClusterFacts:
     down_members: frozenset[str] = frozenset()
     # The fingerprints of the minion keys that the master knows, by minion ID.
     keys: Mapping[str, str] = field(default_factory=dict)
-    # Those of them that it has not accepted.
+    # The minion IDs in ``keys`` whose key the master has not accepted.
     unaccepted_minions: frozenset[str] = frozenset()
     # The fingerprint of the master's public key, in the format of the minion option master_finger.
     master_key: str = ""
