@@ -6,6 +6,7 @@ are simulated. The times are CPU times, because the runner shares the machine wi
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator
 
 from bench import limits
@@ -19,8 +20,8 @@ SMALL_CLUSTER = 500
 LARGE_CLUSTER = 5000
 # In both clusters, the measured expansion adds the last fifth of the nodes.
 ADDED_NODES_DIVISOR = 5
-# Building the cluster takes most of a round, so each round has several samples of the commands.
-COMMAND_SAMPLES = 3
+# Noise only ever adds CPU time, so the fastest of these calls counts.
+CALLS_PER_COMMAND = 5
 COMMANDS = (
     ("plan", limits.PLAN_CPU, limits.PLAN_MEMORY),
     ("status", limits.STATUS_CPU, limits.STATUS_MEMORY),
@@ -32,8 +33,7 @@ def measure_round() -> Iterator[Sample]:
     with run_api_server() as cluster, simulate_nodes(cluster, LARGE_CLUSTER) as simulator:
         yield from _measure_growth(simulator)
         simulator.create_pods()
-        for _ in range(COMMAND_SAMPLES):
-            yield from _measure_commands(simulator)
+        yield from _measure_commands(simulator)
 
 
 def _measure_growth(simulator: SimulatedNodes) -> Iterator[Sample]:
@@ -51,8 +51,12 @@ def _measure_growth(simulator: SimulatedNodes) -> Iterator[Sample]:
 
 
 def _measure_commands(simulator: SimulatedNodes) -> Iterator[Sample]:
-    kubectl_cpu_s = simulator.measure_kubectl("get", "nodes", "-o", "json")
+    baselines = []
+    calls = defaultdict(list)
+    for _ in range(CALLS_PER_COMMAND):
+        for function, *_guards in COMMANDS:
+            baselines.append(simulator.measure_node_list())
+            calls[function].append(simulator.measure_command(function))
     for function, cpu_guard, memory_guard in COMMANDS:
-        cpu_s, costs = simulator.measure_command(function)
-        yield compare(cpu_guard, cpu_s, kubectl_cpu_s)
-        yield Sample(memory_guard, costs["memory_mb"])
+        yield compare(cpu_guard, min(cpu_s for cpu_s, _ in calls[function]), min(baselines))
+        yield Sample(memory_guard, max(costs["memory_mb"] for _, costs in calls[function]))

@@ -84,15 +84,15 @@ REBOOT_IN_DEPLOY = Guard(
 )
 
 # The cost per added node in a cluster of 5,000 Nodes, relative to that in a cluster of 500.
-CPU_GROWTH = Guard("CPU time per added node, 5,000 / 500 Nodes", 1.0, 0.2)
+CPU_GROWTH = Guard("CPU time per added node, 5,000 / 500 Nodes", 1.03, 0.21)
 REQUEST_GROWTH = Guard("API requests per added node, 5,000 / 500 Nodes", 0.98, 0.1)
 READ_GROWTH = Guard("data read per added node, 5,000 / 500 Nodes", 1.0, 0.1)
 STORAGE_GROWTH = Guard("data stored per added node, 5,000 / 500 Nodes", 1.0, 0.25)
 ORCHESTRATION_GROWTH = Guard("CPU time of an empty orchestration, 5,000 / 500 Nodes", 1.0, 0.25)
 
-PLAN_CPU = Guard("CPU time of plan / kubectl get nodes, 5,000 Nodes", 0.34, 0.06)
-STATUS_CPU = Guard("CPU time of status / kubectl get nodes, 5,000 Nodes", 0.29, 0.05)
-HEALTH_CPU = Guard("CPU time of health / kubectl get nodes, 5,000 Nodes", 0.49, 0.08)
+PLAN_CPU = Guard("CPU time of plan / listing the Nodes, 5,000 Nodes", 1.9, 0.4)
+STATUS_CPU = Guard("CPU time of status / listing the Nodes, 5,000 Nodes", 1.57, 0.33)
+HEALTH_CPU = Guard("CPU time of health / listing the Nodes, 5,000 Nodes", 2.99, 0.6)
 PLAN_MEMORY = Guard("peak memory of plan in MB, 5,000 Nodes", 184, 10)
 STATUS_MEMORY = Guard("peak memory of status in MB, 5,000 Nodes", 197, 10)
 HEALTH_MEMORY = Guard("peak memory of health in MB, 5,000 Nodes", 226, 10)

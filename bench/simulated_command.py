@@ -161,7 +161,7 @@ def main(directory: str, function: str) -> None:
         cpu_before = time.process_time()
         with _record_response_sizes() as response_sizes:
             result = getattr(calls, function)()
-        # Count the serialization of the result, because kubectl's CPU time includes it too.
+        # Count the serialization of the result, which salt-run would have to print.
         json.dumps(result)
     costs: CommandCosts = {
         "cpu_s": time.process_time() - cpu_before,

@@ -56,6 +56,14 @@ ORCHESTRATION_ROUNDS = 5
 COMMAND_TIMEOUT_S = 1800
 DEPLOYMENTS_PATH = "/apis/apps/v1/namespaces/kube-system/deployments"
 PUT_BYTES_METRIC = re.compile(r"^etcd_debugging_mvcc_total_put_size_in_bytes (\S+)", re.MULTILINE)
+# The least that a runner must do to know the Nodes. kubectl would be a poor baseline, because the
+# relative speed of Go and Python differs from one machine to the next.
+LIST_NODES = """
+import json, sys
+import kubernetes, salt.runner
+kubernetes.config.load_kube_config(sys.argv[1])
+json.loads(kubernetes.client.CoreV1Api().list_node(_preload_content=False).data)
+"""
 
 
 @dataclass(frozen=True)
@@ -171,14 +179,12 @@ class SimulatedNodes:
             argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=ROOT
         )
 
-    def measure_kubectl(self, *arguments: str) -> float:
-        """Run kubectl with these arguments, discard its output, and return its CPU seconds."""
-        program = str(self._server.programs["kubectl"])
-        argv = [program, f"--kubeconfig={self._server.admin}", *arguments]
-        with subprocess.Popen(argv, stdout=subprocess.DEVNULL) as process:
+    def measure_node_list(self) -> float:
+        """Run ``LIST_NODES``, and return its CPU seconds."""
+        with subprocess.Popen([sys.executable, "-c", LIST_NODES, self._server.admin]) as process:
             cpu_s = _wait_for_cpu_seconds(process)
         if process.returncode:
-            raise RuntimeError(f"kubectl {' '.join(arguments)} exited with {process.returncode}")
+            raise RuntimeError(f"listing the Nodes failed with exit code {process.returncode}")
         return cpu_s
 
     def _create_ready_nodes(self, nodes: Sequence[NodeSpec]) -> float:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 import json
 from contextlib import ExitStack, nullcontext
+from itertools import cycle
 
 import mock
 import pytest
@@ -93,8 +94,9 @@ def test_fleet_divides_the_costs_of_the_large_cluster_by_their_baselines() -> No
     simulator = mock.create_autospec(SimulatedNodes, instance=True)
     simulator.measure_expansion.side_effect = [ExpansionCost(1, 1, 1, 1), ExpansionCost(2, 3, 4, 5)]
     simulator.compare_orchestrations.return_value = (1, 6)
-    simulator.measure_kubectl.return_value = 20
-    simulator.measure_command.return_value = (5, {"memory_mb": 100})
+    # The fastest call and the highest memory count.
+    simulator.measure_node_list.side_effect = cycle([30, 20])
+    simulator.measure_command.side_effect = cycle([(9, {"memory_mb": 100}), (5, {"memory_mb": 90})])
 
     with mock.patch.multiple(
         fleet, run_api_server=nullcontext, simulate_nodes=lambda *_: nullcontext(simulator)
@@ -102,7 +104,7 @@ def test_fleet_divides_the_costs_of_the_large_cluster_by_their_baselines() -> No
         values = [sample.value for sample in fleet.measure_round()]
 
     assert simulator.measure_expansion.mock_calls == [mock.call(400, 500), mock.call(4000, 5000)]
-    assert values == [2, 3, 4, 5, 6, *[0.25, 100] * 9]
+    assert values == [2, 3, 4, 5, 6, *[0.25, 100] * 3]
 
 
 @pytest.mark.heavy
