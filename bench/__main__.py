@@ -9,6 +9,7 @@ environment variables:
 from __future__ import annotations
 
 import argparse
+import logging
 import os
 import sys
 import traceback
@@ -101,5 +102,13 @@ def main(arguments: Sequence[str]) -> int:
     return benchmark.run([part for part in PARTS if part.name in selected])
 
 
+def _print_lab_warnings_immediately() -> None:
+    """Bypass Salt's root handler, which holds them until the exit, where they bury the results."""
+    logger = logging.getLogger("tests.lab")
+    logger.addHandler(logging.StreamHandler())
+    logger.propagate = False
+
+
 if __name__ == "__main__":
+    _print_lab_warnings_immediately()
     sys.exit(main(sys.argv[1:]))
