@@ -34,9 +34,9 @@ WORKER = Guard("expand of one prepared worker / its deploy step", 1.33, 0.08)
 # https://github.com/saltstack/salt/issues/70127
 WINDOW = Guard(
     "expand of six prepared nodes / deploy_node by hand",
-    0.34,
-    0.16,
-    only_catches="a window of over half the manual time",
+    0.31,
+    0.15,
+    only_catches="a window of half the manual time",
 )
 FAILED_CONNECTIONS = Guard(
     "failed connections while six nodes join and one leaves", 0, 0, judges_worst_round=True
@@ -48,8 +48,8 @@ RESTARTS = Guard(
 # The longest of some thousand gaps is one stall of the disk or the CPU.
 WRITE_GAP = Guard(
     "longest gap between writes / etcd's election timeout",
-    0.68,
-    0.32,
+    0.41,
+    0.59,
     judges_worst_round=True,
     only_catches="a lost leader or quorum",
 )
