@@ -103,7 +103,10 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _print_lab_warnings_immediately() -> None:
-    """Bypass Salt's root handler, which holds them until the exit, where they bury the results."""
+    """Print the lab's warnings as they occur, so that the results are the last output.
+
+    Importing Salt installs a root log handler that buffers records until the process exits.
+    """
     logger = logging.getLogger("tests.lab")
     logger.addHandler(logging.StreamHandler())
     logger.propagate = False

@@ -56,8 +56,8 @@ ORCHESTRATION_ROUNDS = 5
 COMMAND_TIMEOUT_S = 1800
 DEPLOYMENTS_PATH = "/apis/apps/v1/namespaces/kube-system/deployments"
 PUT_BYTES_METRIC = re.compile(r"^etcd_debugging_mvcc_total_put_size_in_bytes (\S+)", re.MULTILINE)
-# The least that a runner must do to know the Nodes. kubectl would be a poor baseline, because the
-# relative speed of Go and Python differs from one machine to the next.
+# The baseline for the CPU time of a command: import the runner's dependencies and list the Nodes.
+# kubectl is unsuitable, because the ratio to its CPU time varies between machines.
 LIST_NODES = """
 import json, sys
 import kubernetes, salt.runner

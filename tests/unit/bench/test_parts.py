@@ -94,7 +94,7 @@ def test_fleet_divides_the_costs_of_the_large_cluster_by_their_baselines() -> No
     simulator = mock.create_autospec(SimulatedNodes, instance=True)
     simulator.measure_expansion.side_effect = [ExpansionCost(1, 1, 1, 1), ExpansionCost(2, 3, 4, 5)]
     simulator.compare_orchestrations.return_value = (1, 6)
-    # The fastest call and the highest memory count.
+    # The lowest CPU time and the highest peak memory come from different calls.
     simulator.measure_node_list.side_effect = cycle([30, 20])
     simulator.measure_command.side_effect = cycle([(9, {"memory_mb": 100}), (5, {"memory_mb": 90})])
 
