@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -23,8 +25,13 @@ COMMITS = {
 }
 VERSIONS = tuple(COMMITS)
 FIRST, *_, LATEST = VERSIONS
-# One directory for each release, with what it offered and stored.
+# One directory for each release, with what it stored. The newest also has its interface.
 CONTRACTS = ROOT / "tests" / "contract"
+
+
+def load_interface(name: str) -> Any:
+    """Return a file of the newest release's interface record."""
+    return json.loads((CONTRACTS / LATEST / name).read_text())
 
 
 def lay_out(directory: Path, version: str) -> Path:

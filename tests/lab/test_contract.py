@@ -1,4 +1,4 @@
-"""The runner's results and events still have every key that an earlier release had."""
+"""The runner's results and events still have every key that the newest release had."""
 
 from __future__ import annotations
 

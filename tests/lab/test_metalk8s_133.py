@@ -177,7 +177,7 @@ def test_logs_are_read_through_the_minion() -> None:
 @pytest.mark.full
 @pytest.mark.parametrize(("call", "released"), contracts.load_calls())
 @keeps(expanded)
-def test_result_has_the_keys_of_earlier_releases(call, released) -> None:
+def test_result_has_the_keys_of_the_newest_release(call, released) -> None:
     call = [argument.replace("worker-1", INFRA) for argument in call]
 
     contracts.assert_result_keeps_its_keys(released, call)
@@ -185,7 +185,7 @@ def test_result_has_the_keys_of_earlier_releases(call, released) -> None:
 
 @pytest.mark.full
 @keeps(expanded)
-def test_events_have_the_tags_and_keys_of_earlier_releases() -> None:
+def test_events_have_the_tags_and_keys_of_the_newest_release() -> None:
     contracts.assert_events_keep_their_keys()
 
 

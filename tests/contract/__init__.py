@@ -1,0 +1,1 @@
+"""What the releases offered and stored. See *Compatibility* in ``docs/dev/develop.md``."""

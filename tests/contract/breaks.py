@@ -1,0 +1,21 @@
+"""The deliberate breaks of the newest release's interface."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from fnmatch import fnmatchcase
+
+# Each entry is a line that a failing contract test prints, or a glob of such lines. For example:
+# "error_codes drain-timeout", "plan redeploy_*" or "result remove_node .blocked_pods".
+# Each needs an upgrade step in the changelog. Empty the list when you record a release.
+BREAKS: list[str] = []
+
+
+def assert_deliberate(found: Iterable[str]) -> None:
+    """Fail unless ``BREAKS`` lists each of these differences from the newest release."""
+    unlisted = sorted(
+        {line for line in found if not any(fnmatchcase(line, entry) for entry in BREAKS)}
+    )
+    assert not unlisted, "\n".join(
+        ["undo these, or list them in tests/contract/breaks.py:", *unlisted]
+    )
