@@ -1,6 +1,7 @@
 """Record what a release returns, publishes and stores on the lab, for ``tests/contract``.
 
-``test_upgrade.py`` calls this with ``RECORD_CONTRACT=VERSION``, before it upgrades the release.
+``test_upgrade.py`` calls this with ``RECORD_CONTRACT=VERSION``. Results and events keep only the
+keys that the user docs show.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+from tests.contract.user_docs import limit_keys
 from tests.lab import archive, recorder
 from tests.lab.hosts import get, on, runner
 
@@ -45,12 +47,13 @@ def record_results(directory: Path) -> None:
     results = []
     for arguments in READ_ONLY_CALLS:
         exit_code, result, _ = runner(*arguments)
-        results.append({"call": arguments, "exit_code": exit_code, "result": result})
+        results.append({"call": arguments, "exit_code": exit_code, "result": limit_keys(result)})
     _write_json(directory / "results.json", results)
 
 
 def record_events(directory: Path) -> None:
-    _write_json(directory / "events.json", read_events())
+    events = [{**event, "data": limit_keys(event["data"])} for event in read_events()]
+    _write_json(directory / "events.json", events)
 
 
 def read_events() -> list[dict[str, Any]]:

@@ -126,6 +126,7 @@ def used(cluster):
     if is_recording:
         run_successfully("request", "cp-2")
         contract_recorder.record_stored_data(contract)
+        pytest.exit(f"recorded {contract}; there is nothing to upgrade yet", returncode=0)
     on("bootstrap", "tee", STORED, stdin=json.dumps({"report": report, "digest": digest}))
 
 
