@@ -22,6 +22,7 @@ COMMITS = {
     "0.3.0": "9143b68a",
     "0.4.0": "604795ca",
     "0.5.0": "6518b02c",
+    "0.6.0": "ce64a157",
 }
 VERSIONS = tuple(COMMITS)
 FIRST, *_, LATEST = VERSIONS
