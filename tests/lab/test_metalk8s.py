@@ -77,6 +77,22 @@ spec:
   terminationGracePeriodSeconds: 0
   containers: [{name: sleep, image: "docker.io/library/busybox:1.37", command: [sleep, "9999"]}]
 """
+# A bare Pod with an emptyDir. The arguments are its name and how many seconds it runs.
+BARE_POD = """
+apiVersion: v1
+kind: Pod
+metadata: {name: %s, namespace: default}
+spec:
+  nodeName: worker-1
+  restartPolicy: Never
+  terminationGracePeriodSeconds: 0
+  containers:
+    - name: sleep
+      image: docker.io/library/busybox:1.37
+      command: [sleep, "%d"]
+      volumeMounts: [{name: data, mountPath: /data}]
+  volumes: [{name: data, emptyDir: {}}]
+"""
 
 
 @snapshot(installed)
@@ -258,6 +274,35 @@ def planned(name: str) -> list[str]:
     assert code == 0, json.dumps(plan, indent=1)[-3000:] + process.stderr[-2000:]
     node_plans = [*plan["control_plane"], *plan["workers"]]
     return [step["name"] for node_plan in node_plans for step in node_plan["steps"]]
+
+
+@pytest.mark.full
+@changes(expanded)
+def test_deploy_node_deletes_pods_unless_it_skips_the_drain(imitation) -> None:
+    """The imitation is as destructive as MetalK8s."""
+
+    def read_phases():
+        pods = get("pods", "--namespace=default")["items"]
+        return {pod["metadata"]["name"]: pod["status"]["phase"] for pod in pods}
+
+    def deploy(**options):
+        pillar = json.dumps({"orchestrate": {"node_name": "worker-1", **options}})
+        arguments = (f"saltenv={imitation.saltenv}", f"pillar={pillar}")
+        inside("salt-run", "state.orchestrate", "metalk8s.orchestrate.deploy_node", *arguments)
+
+    phases = {"running": "Running", "finished": "Succeeded"}
+    for pod in (("running", 9999), ("finished", 0)):
+        kubectl("apply", "--filename=-", stdin=BARE_POD % pod)
+    until("the Pods to run", lambda: read_phases() == phases, timeout=120)
+    kubectl("cordon", "worker-1")
+    on("worker-1", "systemctl", "restart", "containerd", "kubelet")
+
+    deploy(skip_draining=True)
+    assert read_phases() == phases
+    assert not get("node", "worker-1")["spec"].get("unschedulable")
+
+    deploy()
+    assert read_phases() == {}
 
 
 @pytest.mark.full

@@ -36,7 +36,8 @@ def set_metadata(name, kind, values):
 def evictable(name):
     """Return the namespace and name of each Pod of a Node that a drain evicts.
 
-    Pods of DaemonSets, static Pods and pending Pods stay.
+    Only Pods of DaemonSets, static Pods and pending Pods stay. The drain always forces, so it also
+    deletes bare Pods, Pods with an emptyDir, and finished Pods with their logs.
     """
     pods = _connect("CoreV1Api").list_pod_for_all_namespaces(field_selector=f"spec.nodeName={name}")
     return [
@@ -44,7 +45,7 @@ def evictable(name):
         for pod in pods.items
         if "kubernetes.io/config.mirror" not in (pod.metadata.annotations or {})
         and not any(owner.kind == "DaemonSet" for owner in pod.metadata.owner_references or ())
-        and pod.status.phase not in ("Pending", "Succeeded", "Failed")
+        and pod.status.phase != "Pending"
     ]
 
 
