@@ -1,7 +1,7 @@
 """What the orchestrations of both deployments do to a machine and to the cluster.
 
-MetalK8s's ``deploy_node`` is rendered, but its effects are modeled here, without its drain, its
-restart of etcd, or the add-ons' lists of nodes.
+MetalK8s's ``deploy_node`` is rendered, but its effects are modeled here, without its restart of
+etcd, or the add-ons' lists of nodes.
 
 A job is a list of stages and not a generator, because generators cannot be copied.
 """
@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from metalk8s_expand.cluster.etcd import learner, quorum
 from metalk8s_expand.cluster.etcd.members import format_peer_url
 from metalk8s_expand.cluster.nodes import cordon, roles, ssh_annotations
+from metalk8s_expand.cluster.workloads.eviction import evict
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.deployments.standalone import proxies
 from metalk8s_expand.operations.registration import node_registration
@@ -184,6 +185,8 @@ class MetalK8sDeployment(Job):
         yield "Check node", 2, self.check_host
         yield "Deploy salt-minion", self.behavior.install_s - 2, self.install_minion
         yield "Cordon the node", 0, self._cordon
+        if self.drains:
+            yield "Drain the node", 0, self._drain
         if roles.ETCD in self.roles:
             yield "Install etcd", 0, self.start_kubelet
             yield REGISTER_ETCD_STATE, 0, self._add_voter
@@ -208,8 +211,22 @@ class MetalK8sDeployment(Job):
             fields = {"f:spec": {"f:unschedulable": {}}}
             entry = {"manager": cordon.METALK8S_MANAGER, "fieldsV1": fields}
             node["metadata"].setdefault("managedFields", []).append(entry)
-        if self.drains:
-            self.cluster.replica_sets.drain(self.node, self.started)
+
+    def _drain(self):
+        """Evict whatever a kubelet runs, with any data and without any controller."""
+        kube = self.cluster.kube
+        remaining = [
+            pod
+            for path, pods in kube.objects.items()
+            if path.endswith("/pods")
+            for pod in pods.values()
+            if pod["spec"].get("nodeName") == self.node and _is_drained(pod)
+        ]
+        for pod in remaining:
+            # Only a disruption budget holds it up.
+            if "deletionTimestamp" not in pod["metadata"]:
+                evict(kube, pod)
+        return WAIT if remaining else None
 
     def _add_voter(self):
         if self.cluster.etcd.find(self.machine.address) is None:
@@ -284,6 +301,13 @@ class StandaloneDeployment(Job):
 
     def _uncordon(self):
         node_registration.uncordon(self.cluster.kube, self.node)
+
+
+def _is_drained(pod):
+    metadata = pod["metadata"]
+    is_static = "kubernetes.io/config.mirror" in (metadata.get("annotations") or {})
+    is_daemon = any(each["kind"] == "DaemonSet" for each in metadata.get("ownerReferences") or ())
+    return not (is_static or is_daemon or pod["status"].get("phase") == "Pending")
 
 
 def fail_if(condition, comment):

@@ -134,10 +134,10 @@ class FailureRule:
 class Traits:
     """How the orchestrations that add a node behave. In a state ID, ``{node}`` is its name."""
 
-    # Whether they cordon and drain the node first, and uncordon it near their end.
-    drains_node: bool = False
-    # The keys of the ``orchestrate`` pillar that turn that drain off. The node is still cordoned.
-    no_drain_options: Mapping[str, object] = field(default_factory=dict)
+    # Whether they cordon the node first, and uncordon it near their end.
+    cordons_node: bool = False
+    # The keys of the ``orchestrate`` pillar that every deployment gets.
+    options: Mapping[str, object] = field(default_factory=dict)
     # The annotations that they set on the Node at their start, and remove at their end.
     progress_annotations: tuple[str, ...] = ()
     # Whether they add an etcd member as a learner, and replace a lost one. Otherwise they can only

@@ -79,8 +79,9 @@ _FAILURE_RULES = (
     ),
 )
 TRAITS = Traits(
-    drains_node=True,
-    no_drain_options={"skip_draining": True},
+    cordons_node=True,
+    # That drain always forces: it deletes emptyDir data, and Pods that nothing recreates.
+    options={"skip_draining": True},
     progress_annotations=(IN_PROGRESS_ANNOTATION,),
     rewrites_etcd_peers=True,
     uses_salt_ssh=True,

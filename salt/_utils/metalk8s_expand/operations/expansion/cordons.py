@@ -54,7 +54,7 @@ def hold_for_deployment(expansion: Expansion, name: str) -> Task[None]:
 
     if node_plan.is_joining or node_plan.role_change.needed_repair or name in expansion.unverified:
         yield from hold(expansion, name)
-    if node_plan.traits.drains_node:
+    if node_plan.traits.cordons_node:
         yield from _update_node(expansion, name, claim)
 
 
@@ -63,7 +63,7 @@ def hold_for_verification(expansion: Expansion, name: str) -> Task[None]:
 
     A working node whose deployment sets no cordon gets one only if it fails.
     """
-    if name in expansion.unverified or expansion.plans[name].traits.drains_node:
+    if name in expansion.unverified or expansion.plans[name].traits.cordons_node:
         yield from hold(expansion, name)
     expansion.unverified.add(name)
 

@@ -112,7 +112,7 @@ def clean_up_failed(expansion: Expansion, node: NodeSpec) -> Task[None]:
             run.journal.node_finished(node.name, error.message)
     if added_roles and not isinstance(error, LockLostError):
         yield from _roll_back_roles(expansion, node, job)
-    was_in_service = node_plan.traits.drains_node and node.name not in expansion.unverified
+    was_in_service = node_plan.traits.cordons_node and node.name not in expansion.unverified
     if was_in_service and job is None and not isinstance(error, ERRORS_WITHOUT_ROLLBACK):
         # Otherwise the next run removes the mark.
         with suppress(ExpandError):

@@ -37,7 +37,7 @@ class RoleChange:
 
     @property
     def new_roles(self) -> tuple[str, ...]:
-        """The roles that a deployment of the node would add or finish. It then needs no drain."""
+        """The roles that a deployment of the node would add or finish."""
         return self.added or self.verified
 
 
@@ -106,7 +106,7 @@ def reason_to_deploy(node: DeclaredNode) -> Text | None:
     if node.condition is None:
         return None
     if added := node.role_change.added:
-        return f"it takes on {', '.join(added)}, without a drain"
+        return f"it takes on {', '.join(added)}"
     if node.condition.deploy_reason:
         return node.condition.deploy_reason
     return "redeploy=True requests it" if node.condition.redeploy else None

@@ -17,7 +17,6 @@ from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.traits import EtcdJoin
 from metalk8s_expand.operations.expansion import cordons
 from metalk8s_expand.operations.expansion.deploy import master_delays
-from metalk8s_expand.operations.expansion.deploy.drain import prepare_drain
 from metalk8s_expand.operations.expansion.deploy.orchestration import run_orchestration
 from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.operation import (
@@ -170,8 +169,10 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     A deployed node gets the labels of its new roles only here, once etcd has accepted it.
     """
     journal = expansion.run.journal
-    options: dict[str, object] = {"prepared": True} if node.name in expansion.prepared else {}
     node_plan = expansion.plans[node.name]
+    options = dict(node_plan.traits.options)
+    if node.name in expansion.prepared:
+        options["prepared"] = True
     adjustments = node_plan.adjustments
     no_ops = node_plan.no_ops
     is_prepared = expansion.is_prepared(node.name)
@@ -191,10 +192,7 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
         journal.record_host_learner(node.name, etcd_members.format_peer_url(node.address))
     if node_plan.role_change.added:
         label_node(expansion, node)
-    if node_plan.role_change.new_roles:
-        options.update(node_plan.traits.no_drain_options)
     yield from cordons.hold_for_deployment(expansion, node.name)
-    yield from prepare_drain(expansion, node.name)
     if expansion.options.probe is not False:
         yield from pod_verification.mark_pending(expansion, node.name)
     yield from _recheck_control_plane(expansion, node)

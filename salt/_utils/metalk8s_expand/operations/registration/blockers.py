@@ -97,7 +97,7 @@ def _explain_role_change(
         return _describe_removed_roles(node, difference, removed, keep)
     if added:
         message = Hint(
-            f"{difference}. To add {', '.join(added)} without draining it: ",
+            f"{difference}. To add {', '.join(added)}: ",
             node.command(redeploy=True),
         )
         return Problem(REDEPLOY_REQUIRED_CODE, message, node.name)

@@ -1,8 +1,7 @@
 """Wait for the Pods of a deleted Node to disappear, before a new Node takes its name.
 
 Pods are bound to a name. Kubernetes deletes them about a minute after their Node, but only if no
-Node has that name by then. Otherwise MetalK8s's deployment would drain them before any kubelet
-could terminate them, or the new kubelet would start them without their local data.
+Node has that name by then. Otherwise the new kubelet would start them without their local data.
 
 See ``gcOrphaned`` in
 https://github.com/kubernetes/kubernetes/blob/003e86297d18/pkg/controller/podgc/gc_controller.go
@@ -115,6 +114,6 @@ def _list_workloads(kube: Kube, name: str) -> list[PodObject]:
 
 
 def _has_started(pod: PodObject) -> bool:
-    """A Pod that was bound after the old node died has no data, and MetalK8s does not drain it."""
+    """A Pod that was bound after the old node died has no data."""
     status = pod.get("status") or {}
     return status.get("phase") != "Pending" or "startTime" in status

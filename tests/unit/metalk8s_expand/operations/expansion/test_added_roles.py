@@ -122,7 +122,6 @@ def test_worker_becomes_a_control_plane_node(cluster):
     plan = cluster.plan("w-1", redeploy=True)
     node_plan = read_deployment(plan, "w-1")
     assert (node_plan["problems"], node_plan["adjustments"]["etcd_join"]) == ([], "learner")
-    assert current_notes.DRAIN_CODE not in list_codes(plan)
     assert current_notes.PROXY_RESTART_CODE in list_codes(plan)
 
     assert cluster.expand(plan=plan["digest"])["retcode"] == 0
@@ -133,14 +132,6 @@ def test_worker_becomes_a_control_plane_node(cluster):
     assert [len(cluster.machine(name).proxy) for name in cluster.kube.nodes_by_name] == [2, 2, 2]
     assert [job.drains for job in cluster.deployments] == [False]
     assert cluster.plan()["unchanged"] == ["w-1", "w-2"]
-
-
-def test_later_redeploy_is_an_ordinary_one(cluster):
-    declare(cluster, "node", "infra")
-
-    assert add_roles(cluster)["retcode"] == add_roles(cluster)["retcode"] == 0
-
-    assert [job.drains for job in cluster.deployments] == [False, True]
 
 
 def test_quorum_guard_comes_before_the_labels(cluster):

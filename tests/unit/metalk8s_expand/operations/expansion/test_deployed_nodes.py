@@ -23,7 +23,7 @@ from metalk8s_expand.platform.kubernetes.client import NODES_PATH
 from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
 from metalk8s_expand.platform.salt.salt_ssh import SaltSsh
 from metalk8s_expand.platform.salt.states import orchestrations
-from metalk8s_expand.runs.reports.current_notes import DRAIN_CODE, PROXY_RESTART_CODE
+from metalk8s_expand.runs.reports.current_notes import PROXY_RESTART_CODE
 from tests.fakes import journal
 from tests.fakes.clock import FakeClock
 from tests.fakes.etcd_members import voter
@@ -45,7 +45,7 @@ DEPLOYED_AGAIN = ["check_ssh", "preflight", "deploy", "verify"]
 
 
 class TestRecovery:
-    """A deployment drains a node, so it is no remedy for what recovers without it."""
+    """A deployment restarts services, so it is no remedy for what recovers without it."""
 
     def ill(self, make_runner: MakeRunner, **more: Any) -> RunnerCalls:
         """Return calls on a cluster whose node w-1 is not Ready."""
@@ -524,10 +524,7 @@ class TestRedeploy:
         [item] = plan["workers"]
         assert item["steps"][2] == {"name": "deploy", "reason": "redeploy=True requests it"}
         assert plan["digest"] != runner.plan("w-1")["digest"]
-        assert [each["code"] for each in plan["warning_details"]] == [
-            DRAIN_CODE,
-            PROXY_RESTART_CODE,
-        ]
+        assert [each["code"] for each in plan["warning_details"]] == [PROXY_RESTART_CODE]
         assert "w-1" in plan["warnings"][0]
 
     def test_digest_alone_keeps_the_request(self, make_runner: MakeRunner) -> None:

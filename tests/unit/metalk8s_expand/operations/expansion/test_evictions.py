@@ -67,24 +67,6 @@ def test_progress_has_a_short_warning_only_when_the_taint_is_set(cluster):
     assert read_evictions(cluster.plan()) == {}
 
 
-def test_redeployment_names_the_pods_that_it_drains(cluster):
-    start_pod(cluster, "web")
-    start_pod(cluster, "agent", "DaemonSet")
-
-    message = read_evictions(cluster.plan("w-1", redeploy=True))["w-1"]
-
-    assert ("ns/web" in message, "ns/agent" in message) == (True, False)
-
-
-def test_empty_node_may_receive_pods_before_its_own_drain(cluster):
-    cluster.install("w-2", "node")
-    cluster.declare("w-2")
-    start_pod(cluster, "web")
-
-    assert list(read_evictions(cluster.plan("w-*", redeploy=True))) == ["w-1", "w-2"]
-    assert read_evictions(cluster.plan("w-2", redeploy=True)) == {}
-
-
 @pytest.mark.parametrize("labels", [{}, {"disk": "hdd"}])
 def test_label_change_names_the_pods_that_need_it(cluster, labels):
     cluster.declare_like("w-1", "w-1", labels={"disk": "ssd"})

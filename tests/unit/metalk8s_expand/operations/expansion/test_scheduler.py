@@ -861,10 +861,11 @@ class TestPreparation:
             for (sls, name), options in scenario.jobs.pillars.items()
             if sls == DEPLOYMENT
         }
+        shared = {"epoch": 41, "skip_draining": True}
         assert options == {
-            "cp-1": {"node_name": "cp-1", "epoch": 41, "prepared": True},
-            "w-1": {"node_name": "w-1", "epoch": 41, "prepared": True},
-            "w-2": {"node_name": "w-2", "epoch": 41},
+            "cp-1": {"node_name": "cp-1", **shared, "prepared": True},
+            "w-1": {"node_name": "w-1", **shared, "prepared": True},
+            "w-2": {"node_name": "w-2", **shared},
         }
         assert scenario.jobs.pillars[PREPARATION, "w-1"] == {"node_name": "w-1", "epoch": 41}
 
@@ -1070,7 +1071,7 @@ class TestRestartedPods:
 
 
 class TestMetalk8sCordon:
-    """MetalK8s's own deployment cordons and drains the node. If it fails, the cordon stays."""
+    """MetalK8s's own deployment cordons the node. If it fails, the cordon stays."""
 
     def failed(self, setting: Any, **metadata: Any) -> Any:
         scenario = setting(node("w-1"))

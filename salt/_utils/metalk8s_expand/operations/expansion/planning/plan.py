@@ -4,7 +4,7 @@ A plan lists the steps that make each node match its declaration. A node that th
 repair is rejected: it has no steps, and its ``blocker`` says why.
 
 An unhealthy node that is already deployed needs a new deployment, more time, or an operator.
-Deploying drains the node, so it is only planned for the problems that it fixes: an earlier
+A deployment restarts services, so it is only planned for the problems that it fixes: an earlier
 deployment that did not succeed, or a host that has lost deployed files. Any other problem may go
 away by itself. For example, the kubelet waits up to five minutes to restart a crash-looping Pod.
 """
@@ -29,6 +29,7 @@ from metalk8s_expand.operations.expansion.planning.schema import (
     CONTROL_PLANE_WAVE,
     DELAYED_WORKER_WAVE,
     WORKER_WAVE,
+    WORKING_WAVE,
     ChangeData,
     NodePlanData,
     PlanContent,
@@ -132,9 +133,8 @@ class NodePlan:
         return self.adjustments.no_ops + ((uncordon,) if uncordon else ())
 
     @property
-    def drains_node(self) -> bool:
-        """Whether its deployment drains a node that may run Pods."""
-        return self.traits.drains_node and self.is_deployed and not self.role_change.new_roles
+    def disturbs_working_node(self) -> bool:
+        return self.has_step(StepName.DEPLOY) and not self.is_joining
 
     @property
     def deploys_etcd(self) -> bool:
@@ -203,7 +203,7 @@ class Plan:
     """What an expansion will do for all selected nodes, and in which order.
 
     Control-plane nodes join one at a time. Workers are deployed concurrently with them, unless
-    ``workers_wait`` is true.
+    ``workers_wait`` is true. The ``serial_workers`` follow both.
     """
 
     # The nodes that have steps or are rejected, control-plane nodes first.
@@ -215,6 +215,9 @@ class Plan:
     # The ``max_parallel`` that the operator requested. It is only set if the Salt master cannot run
     # that many deployments at once, so that the value above was lowered.
     requested_parallel: int | None = None
+    # Whether ``max_parallel`` also applies to nodes that are in service. The pillar's value is
+    # meant for new ones, so only the command's argument does.
+    overlaps_working_nodes: bool = False
     # Explains why ``max_parallel`` was lowered, and how to avoid that.
     capacity_warning: Problem | None = None
     # Unchanged nodes whose last deployment failed after the node was already working: job IDs by
@@ -268,6 +271,14 @@ class Plan:
         return tuple(plan for plan in self.nodes if not plan.node.is_control_plane)
 
     @property
+    def serial_workers(self) -> list[str]:
+        """The names of the workers that are in service, and so take turns."""
+        working = [plan for plan in self.nodes if plan.disturbs_working_node]
+        if self.overlaps_working_nodes or len(working) == 1:
+            return []
+        return [plan.name for plan in working if not plan.node.is_control_plane]
+
+    @property
     def rejected(self) -> tuple[NodePlan, ...]:
         """The nodes that the run cannot add or repair. Each one's ``blocker`` gives the reason."""
         return tuple(plan for plan in self.nodes if plan.blocker is not None)
@@ -295,7 +306,7 @@ class Plan:
 
     @property
     def waves(self) -> list[WaveData]:
-        """The nodes to change in up to two groups ("waves"): control-plane nodes, then workers.
+        """The nodes to change in groups ("waves"): control-plane nodes, then workers.
 
         Each group says how many of its nodes are deployed at a time. This is shown to the operator.
         """
@@ -307,11 +318,12 @@ class Plan:
         workers: WaveData = {
             "title": DELAYED_WORKER_WAVE if self.workers_wait else WORKER_WAVE,
             "at_once": self.max_parallel,
-            "nodes": _list_changed_nodes(self.workers),
+            "nodes": _list_changed_nodes(self.without(set(self.serial_workers)).workers),
         }
+        working: WaveData = {"title": WORKING_WAVE, "at_once": 1, "nodes": self.serial_workers}
         if self.requested_parallel is not None:
             workers["wanted"] = self.requested_parallel
-        return [wave for wave in (control_plane, workers) if wave["nodes"]]
+        return [wave for wave in (control_plane, workers, working) if wave["nodes"]]
 
     @property
     def workers_wait(self) -> bool:
@@ -343,7 +355,7 @@ class Plan:
     def concurrency(self) -> int:
         """The maximum number of nodes that the run works on at the same time."""
         control_plane_count = len(_list_changed_nodes(self.control_plane))
-        worker_count = len(_list_changed_nodes(self.workers))
+        worker_count = len(_list_changed_nodes(self.workers)) - len(self.serial_workers)
         prepared_count = sum(plan.prepares_ahead for plan in self.control_plane)
 
         if self.workers_wait and not (prepared_count and self.waves_may_overlap):

@@ -31,6 +31,7 @@ from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
 )
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.expansion.planning.repair_rules import LastDeployment
+from metalk8s_expand.operations.expansion.request import PlanOptions
 from metalk8s_expand.operations.expansion.roles.planning import RolePlanner
 from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis
 from metalk8s_expand.operations.preflight import cluster_checks
@@ -54,6 +55,8 @@ from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)
 
+DEFAULT_OPTIONS = PlanOptions()
+
 
 def compute_plan(
     cluster: ClusterContext,
@@ -61,13 +64,12 @@ def compute_plan(
     settings: Settings,
     names: Sequence[str] | None,
     clock: Clock,
-    redeploy: bool = False,
+    options: PlanOptions = DEFAULT_OPTIONS,
     undeclared: Collection[str] = (),
 ) -> Plan:
     """Return the plan for the named nodes, or for all declared nodes if ``names`` is None.
 
-    With ``redeploy``, nodes that are already deployed are deployed again. ``undeclared`` names the
-    nodes that the command's arguments describe, instead of the pillar.
+    ``undeclared`` names the nodes that the command's arguments describe, instead of the pillar.
 
     This blocks for a few seconds if a kubelet has missed a Lease renewal or a minion does not
     respond. It connects to the hosts of unhealthy nodes over SSH to check their deployed files.
@@ -83,7 +85,7 @@ def compute_plan(
     stages = _Stages(cluster, snapshot, settings, clock, journal, last_deployments)
 
     conditions = stages.diagnose(deployed)
-    redeployments = _hash_redeployments(settings, selected) if redeploy else {}
+    redeployments = _hash_redeployments(settings, selected) if options.redeploy else {}
     redeployed = stages.list_redeployed(redeployments, conditions)
     for name in (conditions.keys() & redeployments).difference(redeployed):
         conditions[name] = replace(conditions[name], redeploy=True)
@@ -115,6 +117,7 @@ def compute_plan(
         late_failures=_find_late_failures(last_deployments, nodes, draft.unchanged),
         unrecorded_successes=tuple(n for n, last in last_deployments.items() if last.succeeded),
         verified_roles={name: roles for name, roles in verified.items() if roles},
+        overlaps_working_nodes=options.max_parallel is not None,
         allows_canary=settings.canary,
         redeployments=redeployments,
         warnings=tuple(warnings),
@@ -258,7 +261,7 @@ class _Stages:
     def _list_workload_warnings(self, nodes: Sequence[NodePlan]) -> list[Problem]:
         """Warn about the Pods that the run stops, and those that it would wait for in vain."""
         updated = [each for each in nodes if each.is_deployed and each.changes_node]
-        updates = [PlannedUpdate(each.node, each.changes, each.drains_node) for each in updated]
+        updates = [PlannedUpdate(each.node, each.changes) for each in updated]
         new_names = [each.name for each in nodes if each.steps and not each.is_registered]
         return [
             *predict_evictions(self.cluster.kube, updates, self.snapshot.nodes, self.clock),

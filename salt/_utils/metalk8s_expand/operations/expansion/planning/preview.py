@@ -124,7 +124,7 @@ def plan_request(
     names = request.selection.resolve(settings)
     undeclared = names if names and request.overrides else ()
     plan = planner.compute_plan(
-        cluster, snapshot, settings, names, clock, request.options.redeploy, undeclared
+        cluster, snapshot, settings, names, clock, request.options, undeclared
     )
     plan = replace(plan, preview_command=request.build_preview_command("plan"))
     return add_pending_work(cluster, snapshot, settings, plan)

@@ -19,6 +19,7 @@ from metalk8s_expand.operations.expansion.planning.render_adjustments import (
 from metalk8s_expand.operations.expansion.planning.schema import (
     CONTROL_PLANE_WAVE,
     DELAYED_WORKER_WAVE,
+    WORKER_WAVE,
     ChangeData,
     NodePlanData,
     PlanData,
@@ -239,6 +240,8 @@ def _describe_wave(wave: WaveData, is_first: bool) -> str:
     pace = "one at a time" if wave["at_once"] == 1 else f"up to {wave['at_once']} at a time"
     if wave["title"] == CONTROL_PLANE_WAVE:
         return f"control plane, {pace}"
+    if wave["title"] not in (WORKER_WAVE, DELAYED_WORKER_WAVE):
+        return f"{'' if is_first else 'then '}{wave['title']}, {pace}"
     if is_first:
         return f"workers, {pace}"
     if wave["title"] != DELAYED_WORKER_WAVE:

@@ -74,13 +74,13 @@ def _explain_journal_entry(
     """Return why a deployment that is not known to have succeeded must be repeated, or None.
 
     It must be repeated if a removal of the node has started, if it has a Salt job and its states do
-    not drain the node, or if it has left the Node cordoned. States that drain a node cordon it
+    not cordon the node, or if it has left the Node cordoned. States that cordon a node do so
     before they change it, so an uncordoned node is untouched or got far enough to work. A cordon
     set by an operator does not count.
     """
     if last.job == REMOVAL_STARTED:
         return "its removal has begun and not ended"
-    if last.job and not traits.drains_node:
+    if last.job and not traits.cordons_node:
         return Hint(
             "its last deployment has not succeeded: ",
             Command(f"salt-run jobs.lookup_jid {last.job}"),
@@ -149,6 +149,4 @@ def format_repair_hint(node: NodeSpec, host: HostState, members: Sequence[Member
                 "; if its data is lost or damaged, replace its etcd member: ",
                 node.replace_commands(),
             )
-    return Hint(
-        find_cause, "; to deploy it again, which may drain it: ", node.command(redeploy=True)
-    )
+    return Hint(find_cause, "; to deploy it again: ", node.command(redeploy=True))

@@ -3,8 +3,7 @@
 ``plan`` and dry runs return these dictionaries, and the master caches them so that a later run can
 report what has changed. The keys are part of the public interface.
 
-A wave is a group of nodes that are deployed with the same concurrency: either the control-plane
-nodes or the workers.
+A wave is a group of nodes that are deployed with the same concurrency.
 """
 
 from __future__ import annotations
@@ -22,6 +21,8 @@ CONTROL_PLANE_WAVE = "control plane"
 WORKER_WAVE = "workers"
 # The title of the workers' wave if it has to wait for the first control-plane node.
 DELAYED_WORKER_WAVE = "then workers"
+# These start once the waves before them have ended.
+WORKING_WAVE = "working workers"
 
 
 class SshData(TypedDict):

@@ -12,7 +12,6 @@ from metalk8s_expand.cluster.nodes.cordon import describe_external_cordon, is_co
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.deployments.health.verification import find_undeclared_without_member
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan, adds_etcd_member
-from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.platform.salt import capacity
@@ -29,7 +28,6 @@ def find_warnings(
     warnings += find_undeclared_without_member(cluster, snapshot, settings.nodes)
     warnings += _describe_external_cordons(snapshot, settings, plan)
     warnings += _describe_late_failures(settings, plan)
-    warnings += _describe_disruptions(plan)
     warnings += unverified_hosts.find_warnings(cluster.opts, settings, plan.hosts_to_check)
     warnings += plan.warnings
     warnings += find_ignored_options(cluster.opts)
@@ -87,7 +85,7 @@ def _describe_external_cordons(
         is_taken_over = node_plan.has_step(StepName.DEPLOY) and is_cordoned_by_deployment(node_obj)
         if node_plan.blocker or is_taken_over:
             continue
-        if node_plan.traits.drains_node and not node_plan.adjustments.skipped_uncordon:
+        if node_plan.traits.cordons_node and not node_plan.adjustments.skipped_uncordon:
             message = f"its deployment removes the cordon by {cordoned_by}"
             warnings.append(label_with_node("cordon-removed", name, message))
             continue
@@ -102,26 +100,15 @@ def _describe_late_failures(settings: Settings, plan: Plan) -> list[Problem]:
     """Return a warning for each working node whose last deployment failed just before its end.
 
     A deployment may uncordon the node before it runs its last Salt states. If one of those fails,
-    the node is already working, so it is not drained and deployed again unless the operator
-    requests that.
+    the node is already working, so it is not deployed again unless the operator requests that.
     """
     warnings: list[Problem] = []
     for name, job in plan.late_failures.items():
         message = Hint(
             "its last deployment failed after uncordoning it; to see what is missing: ",
             Command(f"salt-run jobs.lookup_jid {job}"),
-            "; to repeat the deployment, which drains the node: ",
+            "; to repeat the deployment: ",
             settings.nodes[name].command(redeploy=True),
         )
         warnings.append(label_with_node("deployment-failed-late", name, message))
-    return warnings
-
-
-def _describe_disruptions(plan: Plan) -> list[Problem]:
-    """Warn about the ways in which the deployment disrupts running workloads."""
-    drained = [node_plan.name for node_plan in plan.nodes if node_plan.drains_node]
-    warnings: list[Problem] = []
-    if drained:
-        message = f"the deployment drains these nodes, which run Pods now: {format_names(drained)}"
-        warnings.append(Problem(current_notes.DRAIN_CODE, message))
     return warnings

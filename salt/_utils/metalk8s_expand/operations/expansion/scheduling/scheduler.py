@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
+from dataclasses import replace
 
 from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
@@ -72,6 +73,11 @@ class NodeScheduler:
         joined, because only then are two etcd voters running. ``streak`` counts identical failures,
         and stops further workers if there are too many.
         """
+        serial = set(part.serial_workers)
+        self._run_together(part.without(serial), streak)
+        self._run_together(replace(part.only(serial), max_parallel=1), streak)
+
+    def _run_together(self, part: Plan, streak: FailureStreak) -> None:
         if not part.nodes:
             return
         tasks = self._tasks
