@@ -77,6 +77,7 @@ MEANINGS = {
         "A key that the standalone cluster depends on is missing, and must be restored from a"
         " backup."
     ),
+    "cluster-needs-node": "The ingress address, the last registry node or a taint would be lost.",
     "cluster-unhealthy": (
         "`health` found problems, or a run did not start because the cluster is unhealthy."
     ),
@@ -110,7 +111,6 @@ MEANINGS = {
     "dependents-unknown": (
         "MetalK8s's Volumes, or other objects that may depend on the node, could not be listed."
     ),
-    "deployment-drains-nodes": "The deployment will drain nodes that are running Pods.",
     "deployment-failed": "The deployment or the verification of a node failed.",
     "deployment-failed-late": (
         "The node works, but its last deployment failed after uncordoning it."
@@ -172,7 +172,7 @@ MEANINGS = {
         "An etcd member, or every member, does not respond or cannot serve requests."
     ),
     "eviction-not-allowed": (
-        "The drain found Pods whose eviction needs an argument such as `delete_emptydir_data=True`."
+        "The drain found Pods whose loss is not accepted, or not in the approved plan."
     ),
     "evicts-pods": (
         "The run will stop these Pods on the node, possibly regardless of their disruption budgets."
@@ -264,7 +264,6 @@ MEANINGS = {
     "labels-not-kept": (
         "The replacement will lack these labels of the old node, unless you declare them."
     ),
-    "last-registry-node": "No other node has the `registry` role.",
     "leader-transfer-failed": "No other etcd member took over the leadership in time.",
     "learner-abandoned": (
         "An earlier run left an etcd learner that is no longer declared, so it will not be"
@@ -293,9 +292,7 @@ MEANINGS = {
     "links-packet-loss": (
         "Full-size packets from the host do not reach other nodes on the workload plane."
     ),
-    "local-volumes": (
-        "The removal is refused because no remaining node can serve a bound PersistentVolume."
-    ),
+    "local-volumes": ("A PersistentVolume would stay behind on the node."),
     "lock-lost": "The run no longer holds the lock, and has stopped making changes.",
     "locked": "Another run holds the lock.",
     "login-failed": (
@@ -402,9 +399,7 @@ MEANINGS = {
     "nothing-to-remove": "No old node is left, so the replacement only did the remaining work.",
     "nothing-to-replace": "No old node is left, and the replacement has no work to do.",
     "old-pods-remain": "Pods of an earlier Node of the same name are not being deleted.",
-    "operator-volumes": (
-        "The removal is refused because MetalK8s's storage operator has Volumes on the node."
-    ),
+    "operator-volumes": ("A Volume of MetalK8s's storage operator would stay behind on the node."),
     "orchestration-died": (
         "An orchestration's process exited without a result. It was killed, or the master ran out"
         " of memory."
@@ -487,13 +482,7 @@ MEANINGS = {
         "Routes were not checked: the network is neither Calico's BGP mesh nor flannel's"
         " `host-gw`, or the minion cannot run `ip -json route`."
     ),
-    "pods": (
-        "The removal is refused because a Pod has no controller, has emptyDir data, or uses a"
-        " local disk."
-    ),
-    "pods-unschedulable": (
-        "No other node can take these Pods, so they will stay Pending after their eviction."
-    ),
+    "pods": ("A Pod has no controller, or has data in an emptyDir or a writable `hostPath`."),
     "ports-host-port": "A Pod on the node uses a host port that the node's new roles need.",
     "preflight-failed": "A host does not meet the requirements.",
     "preparation-not-recorded": "The master could not write its record of the host's preparation.",
@@ -657,9 +646,6 @@ MEANINGS = {
     ),
     "sysctls-overridden": "A file on the host overrides a sysctl that the deployment sets.",
     "sysctls-too-low": "A kernel limit is below the recommended value.",
-    "taints-not-kept": (
-        "The replacement will lack these taints of the old node, unless you declare them."
-    ),
     "temporary-file-unwritable": (
         "The master cannot write a temporary file, usually because `/tmp` is full."
     ),
@@ -692,8 +678,7 @@ MEANINGS = {
     ),
     "volumes-unavailable": "The node's Volumes are unavailable until it has rejoined.",
     "voter-restart-unsafe": "The deployment may restart an etcd voter that the quorum needs.",
-    "workload-not-recovered": "An evicted workload lacks Pods, for the quoted reason.",
-    "workload-starting": "The new Pods of an evicted workload are not Ready yet.",
-    "workload-will-not-return": "A workload would get no new Pods after its eviction.",
+    "workload-not-recovered": "A workload has fewer Ready Pods than before a drain.",
+    "workload-will-not-return": "A workload would get no running Pod after its eviction.",
     "wrong-kubelet-version": "The node runs another kubelet version than its saltenv's.",
 }

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from docs.generator.markdown import format_table
-from metalk8s_expand.cluster.workloads import blocked_pods, placement, replicas
+from metalk8s_expand.cluster.workloads import blocked_pods, losses, placement
 from metalk8s_expand.cluster.workloads.recovery_rules import UnrecoveredWorkloadData
 from metalk8s_expand.deployments.interface.saltenv_status import Adjustment, AdjustmentState
 from metalk8s_expand.operations.replacement.rules import Order
@@ -61,19 +61,20 @@ TABLES = (
         },
     ),
     Table(
-        "### Unrecovered workloads\n\n`unrecovered_workloads` lists the [workloads](workloads.md)"
-        f" that have not come back after a drain, with {_format_keys(UnrecoveredWorkloadData)}. The"
-        " report's note has the code `workload-starting` for the state `starting`, and"
-        " `workload-not-recovered` for the others.",
-        "`state`",
-        replicas.State,
+        "### Losses\n\nA plan and a report list the accepted"
+        " [losses](workloads.md#no-loss-without-consent)"
+        f" in `accepted_losses`, with {_format_keys(losses.LossData)}. `name` is the narrowest"
+        " value of `accept_loss` that covers it. A refusal has the same codes.\n\nThe report's"
+        " `unrecovered_workloads` are the disturbed workloads that lack Ready Pods at its end, with"
+        f" {_format_keys(UnrecoveredWorkloadData)}.",
+        "`code`",
+        losses.LossCode,
         {
-            "starting": "the new Pod is not Ready yet, and nothing has failed. The run does not"
-            " wait for it",
-            "failing": "the new Pod cannot start, or crashes",
-            "unschedulable": "the new Pod has no node, or has returned to the departing one",
-            "not-created": "the controller has created no new Pod, or has given up",
-            "unknown": "the API did not respond",
+            "operator-volumes": "a Volume of MetalK8s's storage operator",
+            "local-volumes": "any other PersistentVolume that only this node can serve",
+            "workload-will-not-return": "a workload that does not come back, or a Job that fails",
+            "pods": "a Pod without a controller, an emptyDir or a writable `hostPath`",
+            "cluster-needs-node": "the address of the ingress, the last registry node, or a taint",
         },
     ),
     Table(
@@ -93,12 +94,14 @@ TABLES = (
             "finalizer": "the Pod has stopped, but still has a finalizer",
             "grace-period": "the Pod is still shutting down, or may take longer than the timeout",
             "not-terminated": "the grace period is over, but the kubelet has not ended the Pod",
+            "job-running": "its eviction would fail its Job, so the drain lets it finish",
+            "replica-not-ready": "an evicted Pod of its workload has no Ready replacement yet",
         },
     ),
     Table(
         "### Unschedulable Pods\n\nThe plan of a removal lists the Pods that no other node can take"
-        " in `unschedulable_pods`. They do not stop the removal. This is an estimate: it ignores"
-        " Pod affinity, topology spread, host ports and preemption, applies anti-affinity only"
+        " in `unschedulable_pods`. This is an estimate: it ignores"
+        " Pod affinity, topology spread and host ports, applies anti-affinity only"
         f" within a node, and reads the Pods of at most {placement.MAX_NODES_TO_READ} other nodes"
         " for each node that leaves.",
         "`cause`",

@@ -471,14 +471,15 @@ def remove_node(
     confirm=False,
     max_parallel=None,
     plan=None,
+    accept_loss=None,
 ):
     """
     Remove nodes: their Pods, their etcd members, the cluster's files and processes on their hosts,
     their minion keys and their Node objects.
 
-    Returns the report, including the ``plan`` that was run, and the ``unrecovered_workloads`` whose
-    evicted Pods have not come back. Everything that blocks the removal is reported before the first
-    change.
+    Returns the report, including the ``plan`` that was run and its ``accepted_losses``. Everything
+    that blocks the removal is reported before the first change. A host is only wiped once the
+    workloads that have left it work again.
 
     node
         Name of the node, or up to 500 names as a list or separated by commas. Globs are not
@@ -499,7 +500,8 @@ def remove_node(
         Remove the node even if it has bound PersistentVolumes that no other node can serve, and
         evict the Pods that use its disks. The volumes and disks are left untouched.
     drain_timeout_s
-        Seconds to wait for each node's Pods to be evicted. Their disruption budgets are respected.
+        Seconds to wait for each node's Pods to be evicted, as their disruption budgets allow, and
+        then again for their workloads to recover.
     wait_s
         Seconds to wait if another run holds the lock. With 0, the command exits with 9 at once.
     volumes
@@ -512,6 +514,9 @@ def remove_node(
         How many workers are drained and wiped at once. Defaults to the pillar's ``max_parallel``.
     plan
         Run only the plan with this digest from a dry run, or what a failed run has left of it.
+    accept_loss
+        What may be lost: namespaces, globs, or the names that a refusal prints, as a list or
+        separated by commas.
 
     CLI Example:
 
@@ -519,7 +524,7 @@ def remove_node(
 
         salt-run metalk8s_expand.remove_node worker-1 dry_run=True
         salt-run metalk8s_expand.remove_node worker-1 confirm=True
-        salt-run metalk8s_expand.remove_node worker-1 delete_emptydir_data=True
+        salt-run metalk8s_expand.remove_node worker-1 accept_loss='ci-*,shop/cache:data'
         salt-run metalk8s_expand.remove_node cp-1 force=True
         salt-run metalk8s_expand.remove_node worker-1,worker-2,cp-2 max_parallel=2
     """
@@ -541,6 +546,7 @@ def replace_node(
     drain_timeout_s=600,
     probe=None,
     wait_s=0,
+    accept_loss=None,
 ):
     """
     Replace a node with the host that the declaration now describes, or with another declared node.
@@ -577,11 +583,13 @@ def replace_node(
         Remove the old node even if it has Volumes of the MetalK8s storage operator. Their data is
         not copied to the new host.
     drain_timeout_s
-        Seconds to wait for the Pods to be evicted. Their disruption budgets are respected.
+        Seconds to wait for the drain, and then again for the workloads, as in ``remove_node``.
     probe
         Whether to run the Pod test on the new node, as in ``expand``.
     wait_s
         Seconds to wait if another run holds the lock. With 0, the command exits with 9 at once.
+    accept_loss
+        What may be lost, as in ``remove_node``.
 
     CLI Example:
 

@@ -8,7 +8,12 @@ from fnmatch import fnmatchcase
 # Each entry is a line that a failing contract test prints, or a glob of such lines. For example:
 # "error_codes drain-timeout", "plan redeploy_*" or "result remove_node .blocked_pods".
 # Each needs an upgrade step in the changelog. Empty the list when you record a release.
-BREAKS: list[str] = []
+BREAKS: list[str] = [
+    # The Pods of a deleted Node are drained, and working nodes are redeployed one at a time.
+    "plan remove_deleted_master_that_is_declared_as_a_worker",
+    "plan replace_deleted_worker",
+    "plan redeploy_two_nodes",
+]
 
 
 def assert_deliberate(found: Iterable[str]) -> None:

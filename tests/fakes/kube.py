@@ -15,7 +15,6 @@ from metalk8s_expand.operations.registration.ownership_record import (
     LEGACY_CONFIG_MAP,
     NAMESPACE,
 )
-from metalk8s_expand.operations.removal.drain.api import PODS as ALL_PODS
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ConflictError, UnreachableError
 from metalk8s_expand.platform.kubernetes.api import MERGE_PATCH
@@ -218,8 +217,9 @@ class FakeKube(Kube):
     def _listed(self, path: str, query: Mapping[str, str]) -> JsonObject:
         if path == NODES_PATH:
             self.asked.append("*")
-        # The Pods of all namespaces are one collection, too.
-        suffix = "/pods" if path == ALL_PODS else path
+        # The Pods or events of all namespaces are one collection, too.
+        is_global = path in ("/api/v1/pods", "/api/v1/events")
+        suffix = path.removeprefix("/api/v1") if is_global else path
         return {
             "items": [
                 entry

@@ -234,7 +234,7 @@ def test_volume_is_deleted_after_the_removal_by_the_suggested_commands(cluster, 
     kube.create(PERSISTENT_VOLUMES, {"metadata": metadata, "spec": spec})
 
     plan = cluster.remove("w-1", dry_run=True)
-    report = cluster.run(plan["next_command"])
+    report = cluster.follow_preview(plan["next_command"])
 
     assert (plan["refusal_codes"], report["retcode"]) == (["operator-volumes"], 0)
     run_kubectl_commands(server, ";".join(report["notes"]), "delete|patch")

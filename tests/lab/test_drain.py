@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.full, changes(expanded)]
 
 # The options with which both accept the same losses.
 KUBECTL_OPTIONS = ("--ignore-daemonsets", "--delete-emptydir-data", "--force")
-OPTIONS = ("delete_emptydir_data=True", "delete_bare_pods=True")
+OPTIONS = ("accept_loss=default",)
 STAYING = {"agent", "mirror"}
 CAUSES = {
     "strict": "disruption-budget",
@@ -74,7 +74,7 @@ def test_both_finish():
         assert remaining() <= STAYING
 
     assert plan["blocked_pods"] == []
-    assert any("ReplicaSet default/tolerant-" in note for note in report["notes"]), report["notes"]
+    assert "default/tolerant" in [loss["name"] for loss in report["accepted_losses"]]
     is_blank(NODE)
 
 
@@ -106,7 +106,8 @@ def test_reinstalled_host_is_left_alone_by_the_suggested_command():
         code, plan, _ = runner("remove_node", NODE, "dry_run=True")
         assert (code, plan["refusal_codes"]) == (4, ["host-is-missing"]), json.dumps(plan)
 
-        on("bootstrap", "sh", "-c", plan["next_command"])
+        preview = on("bootstrap", "sh", "-c", plan["next_command"]).stdout
+        on("bootstrap", "sh", "-c", preview.partition("To apply it:")[2])
 
         assert NODE not in names(get("nodes"))
         assert on(NODE, "test", "-e", "/etc/metalk8s", check=False).returncode != 0

@@ -17,6 +17,8 @@ pytestmark = [pytest.mark.slow, runs_on(METALK8S_134)]
 
 ANYWHERE = {"nodeSelector": {}, "tolerations": [{"key": f"node-role.kubernetes.io/{role}", "operator": "Exists"} for role in ("bootstrap", "infra", "master", "etcd")]}  # fmt: skip
 DNS = ("--namespace=kube-system", "--selector=k8s-app=kube-dns")
+# Most of these Pods can only run on the worker.
+GIVE_UP = "accept_loss=default,ending"
 NO_DELETIONS = """
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingWebhookConfiguration
@@ -111,8 +113,8 @@ def test_advice_releases_each_blocked_pod():
     ]
     try:
         start(*objects)
-        _, plan, _ = runner("remove_node", NODE, "dry_run=True")
-        code, report, _ = runner("remove_node", NODE, "drain_timeout_s=12")
+        _, plan, _ = runner("remove_node", NODE, GIVE_UP, "dry_run=True")
+        code, report, _ = runner("remove_node", NODE, GIVE_UP, "drain_timeout_s=12")
         blocked = {name_workload(each): each for each in report["blocked_pods"]}
         assert code == 7
         assert len(plan["blocked_pods"]) == len(blocked) == 4
@@ -171,7 +173,7 @@ def name_workload(blocked):
 
 
 def list_blocked_pods():
-    return runner("remove_node", NODE, "dry_run=True")[1]["blocked_pods"]
+    return runner("remove_node", NODE, GIVE_UP, "dry_run=True")[1]["blocked_pods"]
 
 
 @keeps(worker_added)
@@ -195,46 +197,103 @@ def test_plan_warns_about_the_pod_that_needs_a_removed_label():
         run_successfully("expand", NODE)
 
 
-@changes(worker_added, into=worker_removed)
-def test_removal_names_the_workloads_that_do_not_come_back():
+def wait_until_ready(namespace="default"):
+    selection = (f"--namespace={namespace}", f"--selector={LABEL}")
+    kubectl("wait", "pods", *selection, "--for=condition=Ready", "--timeout=60s")
+
+
+def read_pod_uids():
+    pods = get("pods", "--all-namespaces", f"--selector={LABEL}")["items"]
+    return {pod["metadata"]["uid"] for pod in pods if "deletionTimestamp" not in pod["metadata"]}
+
+
+def occupy_bootstrap(**container):
+    """Run a workload there, and one on the worker that needs the same and takes precedence."""
+    kubectl("create", "priorityclass", "urgent", "--value=1000")
+    start(with_container(workload("urgent", priorityClassName="urgent", **ANYWHERE), **container))
+    on_bootstrap = {**ANYWHERE, "nodeSelector": {"kubernetes.io/hostname": "bootstrap"}}
+    create(with_container(workload("victim", **on_bootstrap), **container))
+    kubectl("rollout", "status", "deployment/victim", "--timeout=60s")
+
+
+def delete_workloads():
+    workloads.delete_all()
+    kubectl("delete", "priorityclass", "urgent", "--ignore-not-found")
+
+
+@keeps(worker_added)
+def test_foreseeable_losses_are_refused_before_any_change():
     for namespace in ("late", "full"):
         kubectl("create", "namespace", namespace)
-    start(workload("late", **ANYWHERE), workload("db", "StatefulSet", **ANYWHERE), namespace="late")
-    kubectl("--namespace=late", "create", "quota", "late", "--hard=requests.memory=1Gi")
-    memory = {"requests": {"memory": "16Mi"}}
-    start(with_container(workload("full", **ANYWHERE), resources=memory), namespace="full")
-    kubectl("--namespace=full", "create", "quota", "full", "--hard=requests.memory=16Mi")
-    kubectl("create", "secret", "generic", "lost")
+    try:
+        late = [workload("late", **ANYWHERE), workload("db", "StatefulSet", **ANYWHERE)]
+        start(*late, namespace="late")
+        kubectl("--namespace=late", "create", "quota", "late", "--hard=requests.memory=1Gi")
+        memory = {"requests": {"memory": "16Mi"}}
+        start(with_container(workload("full", **ANYWHERE), resources=memory), namespace="full")
+        kubectl("--namespace=full", "create", "quota", "full", "--hard=requests.memory=16Mi")
+        volume = {"name": "data", "hostPath": {"path": "/var/tmp"}}
+        files = workload("files", volumes=[volume], **ANYWHERE)
+        with_container(files, volumeMounts=[{"name": "data", "mountPath": "/data"}])
+        start(workload("healthy", **ANYWHERE), workload("pinned"), files)
+        allocatable = get("node", "bootstrap")["status"]["allocatable"]["memory"]
+        most = f"{int(allocatable.removesuffix('Ki')) * 6 // 10}Ki"
+        occupy_bootstrap(resources={"requests": {"memory": most}})
+        for namespace in ("default", "late", "full"):
+            wait_until_ready(namespace)
+        before = read_pod_uids()
+
+        code, result, _ = runner("remove_node", NODE)
+
+        assert code == 5, result
+        [command] = result["error"]["commands"]
+        assert sorted(command.partition("accept_loss=")[2].split(",")) == [
+            *("default/files:data", "default/pinned", "default/victim", "late/db", "late/late")
+        ]
+        assert read_pod_uids() == before
+        assert not get("node", NODE)["spec"].get("unschedulable")
+    finally:
+        kubectl("delete", "namespaces", "late", "full")
+        delete_workloads()
+
+
+@changes(worker_added, into=worker_removed)
+def test_host_stays_intact_until_its_workloads_work_elsewhere_or_are_given_up():
+    image = "docker.io/library/only-here:1"
+    on(NODE, "ctr", "--namespace=k8s.io", "images", "tag", workloads.IMAGE, image)
     job = {"backoffLimit": 0, "template": workloads.pod_template("job", restartPolicy="Never")}
-    probe = {"exec": {"command": ["true"]}, "initialDelaySeconds": 600}
     start(
         workload("healthy", **ANYWHERE),
-        workload("pinned"),
-        with_container(workload("secret", **ANYWHERE), envFrom=[{"secretRef": {"name": "lost"}}]),
-        with_container(workload("slow", **ANYWHERE), readinessProbe=probe),
+        with_container(workload("local", **ANYWHERE), image=image),
         api_object("batch/v1", "Job", "job", job),
     )
-    kubectl("delete", "secret", "lost")
+    # The plan ignores host ports, so it does not foresee this preemption.
+    occupy_bootstrap(ports=[{"containerPort": 18080, "hostPort": 18080}])
+    wait_until_ready()
+    command = ("remove_node", NODE, "drain_timeout_s=20")
 
-    plan = run_successfully("remove_node", NODE, "dry_run=True")
-    report = run_successfully("remove_node", NODE)
+    code, report, _ = runner(*command)
 
-    predicted = [
-        each["message"].split()[1] for each in list_messages(plan, "workload-will-not-return")
-    ]
-    assert sorted(predicted) == ["default/job", "late/db", "late/late"]
-    states = {each["name"]: each["state"] for each in report["unrecovered_workloads"]}
-    assert states.pop("full", "starting") == "starting"
-    assert states == {
-        "late": "not-created",
-        "db": "not-created",
-        "job": "not-created",
-        "pinned": "unschedulable",
-        "secret": "failing",
-        "slow": "starting",
-    }
-    kubectl("delete", "namespaces", "late", "full", "--wait=false")
-    workloads.delete_all()
+    assert (code, [each["cause"] for each in report["blocked_pods"]]) == (7, ["job-running"])
+    assert not get("job", "job")["status"].get("failed")
+    kubectl("delete", "job", "job")
+
+    code, report, _ = runner(*command)
+
+    error = report["nodes"][0]["error"]
+    assert (code, error["code"]) == (7, "workload-not-recovered"), report
+    reasons = {each["name"]: each["reason"] for each in report["unrecovered_workloads"]}
+    assert reasons.keys() == {"local", "victim"}
+    assert "only-here" in reasons["local"]
+    assert image in on(NODE, "ctr", "--namespace=k8s.io", "images", "list", "--quiet").stdout
+    assert is_true(get("node", NODE), "Ready")
+
+    [accept] = [each for each in error["commands"] if "accept_loss" in each]
+    on("bootstrap", "sh", "-c", accept, timeout=300)
+
+    losses = run_successfully("report")["accepted_losses"]
+    assert sorted(loss["name"] for loss in losses) == ["default/local", "default/victim"]
+    delete_workloads()
 
 
 @changes(worker_removed, into=worker_added_again)
@@ -278,17 +337,16 @@ def test_dns_stays_up_while_the_node_of_both_replicas_is_drained():
     follow(command for warning in warnings for command in warning["commands"])
     until("CoreDNS to spread", lambda: list_dns_nodes() == ["bootstrap", "infra-1"], timeout=60)
 
-    for command in (("expand", "infra-1", "redeploy=True"), ("remove_node", "infra-1")):
-        move_dns_to("infra-1")
-        start_unit("watch-dns", WATCH_DNS)
-        report = run_successfully(*command)
-        on("bootstrap", "systemctl", "stop", "watch-dns")
+    move_dns_to("infra-1")
+    start_unit("watch-dns", WATCH_DNS)
+    report = run_successfully("remove_node", "infra-1")
+    on("bootstrap", "systemctl", "stop", "watch-dns")
 
-        lines = on("bootstrap", "cat", "/root/dns.log").stdout.splitlines()
-        print(f"{command} took {report['elapsed']} s; the ready endpoints were {lines}")
-        assert len(lines) > 2
-        assert all("true" in line for line in lines)
-        assert {each["state"] for each in report["unrecovered_workloads"]} <= {"starting"}
+    lines = on("bootstrap", "cat", "/root/dns.log").stdout.splitlines()
+    print(f"the removal took {report['elapsed']} s; the ready endpoints were {lines}")
+    assert len(lines) > 2
+    assert all("true" in line for line in lines)
+    assert (report["unrecovered_workloads"], list_dns_nodes()) == ([], ["bootstrap"] * 2)
 
 
 def move_dns_to(node):

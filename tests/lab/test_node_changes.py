@@ -48,6 +48,8 @@ SPARE = "worker-2"
 HOSTS = ("bootstrap", "cp-1", "cp-2", "infra-1", "worker-1", SPARE)
 ADDRESSES = {host: f"10.200.0.{number}" for number, host in enumerate(HOSTS, 10)}
 WORKERS = ("cp-2", "infra-1", "worker-1")
+# Each node has a Deployment that cannot run anywhere else.
+GIVE_UP = "accept_loss=default"
 ROLE_PREFIX = "node-role.kubernetes.io/"
 FAILING_STATE = """
 Fail on purpose:
@@ -205,7 +207,7 @@ def replaced(cluster):
 @snapshot(replaced)
 def workers_removed(cluster):
     undeclare(*WORKERS)
-    run_successfully("remove_node", ",".join(WORKERS))
+    run_successfully("remove_node", ",".join(WORKERS), GIVE_UP)
 
 
 def crash_master_and_declare_spare():
@@ -313,7 +315,7 @@ def test_dead_control_plane_host_is_replaced_under_the_same_name(imitation):
 @runs_on(METALK8S_134, STANDALONE)
 @changes(replaced, into=workers_removed)
 def test_two_workers_and_a_master_are_removed_in_one_run(imitation):
-    command = ("remove_node", ",".join(WORKERS))
+    command = ("remove_node", ",".join(WORKERS), GIVE_UP)
     undeclare(*WORKERS)
 
     run_successfully(*command)
@@ -328,7 +330,7 @@ def test_two_workers_and_a_master_are_removed_in_one_run(imitation):
 @runs_on(METALK8S_134, STANDALONE)
 @changes(workers_removed)
 def test_live_control_plane_node_is_replaced_under_a_new_name(imitation):
-    command = ("replace_node", "cp-1", "new=cp-3")
+    command = ("replace_node", "cp-1", "new=cp-3", GIVE_UP)
     undeclare("cp-1")
     declare("cp-3", "cp-2", profile="control-plane")
     old_id = read_identities()["members"]["cp-1"]

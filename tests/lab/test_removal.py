@@ -113,7 +113,7 @@ def test_removal_of_worker_with_volumes_is_rejected_and_names_them() -> None:
         before = names(get("nodes")), list_minion_keys()
         code, result, _ = runner("remove_node", "worker-1")
         assert code == 5, result
-        assert "the Volumes logs, metrics on its disks" in result["error"]["text"]
+        assert result["error"]["commands"][0].endswith("accept_loss=volume:logs,volume:metrics")
         assert (names(get("nodes")), list_minion_keys()) == before
         code, plan_with_volumes, _ = runner(
             "remove_node", "worker-1", "volumes=True", "dry_run=True"
@@ -142,9 +142,9 @@ def test_worker_removal_waits_for_disruption_budget() -> None:
     )
     code, result, _ = runner("remove_node", "worker-1")
     assert code == 5, result
-    assert "delete_emptydir_data=True" in result["error"]["text"]
+    assert result["error"]["commands"][0].endswith("accept_loss=default/web")
     assert not get("node", "worker-1")["spec"].get("unschedulable")
-    plan = runner("remove_node", "worker-1", "delete_emptydir_data=True", "dry_run=True")[1]
+    plan = runner("remove_node", "worker-1", "accept_loss=default/web", "dry_run=True")[1]
     assert [step["name"] for step in plan["steps"]] == [
         "guard",
         "cordon",
@@ -154,7 +154,7 @@ def test_worker_removal_waits_for_disruption_budget() -> None:
         "node",
     ]
     with ThreadPoolExecutor(1) as pool:
-        removal = pool.submit(runner, "remove_node", "worker-1", "delete_emptydir_data=True")
+        removal = pool.submit(runner, "remove_node", "worker-1", "accept_loss=default/web")
         until("it is cordoned", lambda: get("node", "worker-1")["spec"].get("unschedulable"))
         time.sleep(5)
         assert not removal.done(), removal.result()
@@ -238,7 +238,7 @@ nsenter --net={NAMESPACE} ip -brief link
 def test_network_of_other_programs_stays_on_removed_host() -> None:
     on("worker-1", "sh", "-ec", OTHERS)
     before = on("worker-1", "sh", "-ec", SHOW_OTHERS).stdout
-    succeeded("remove_node", "worker-1", "delete_emptydir_data=True")
+    succeeded("remove_node", "worker-1")
     after = on("worker-1", "sh", "-ec", SHOW_OTHERS).stdout
     assert after.splitlines() == [line for line in before.splitlines() if line != "cbr0"]
     lab("reset", "worker-1")
@@ -255,7 +255,7 @@ def test_node_created_with_kubectl_is_declared_and_deployed_unchanged() -> None:
     manifest = yaml.safe_load(manifest_yaml)
     manifest["metadata"]["annotations"] |= {f"{SSH}port": "22", f"{SSH}user": "root"}
     manifest["metadata"]["labels"]["example.com/disk"] = "010"
-    succeeded("remove_node", "worker-1", "delete_emptydir_data=True")
+    succeeded("remove_node", "worker-1")
     kubectl("apply", "--filename=-", stdin=json.dumps(manifest))
     try:
         on("bootstrap", "tee", PILLAR, stdin="metalk8s_expand: {nodes: {}}\n")
@@ -288,7 +288,7 @@ def test_hanging_deployment_of_a_killed_run_is_stopped() -> None:
     runners = find_processes("[m]etalk8s_expand.add_node") - orchestrations
     on("bootstrap", "kill", "-KILL", *runners, check=False)
 
-    report = succeeded("remove_node", "worker-1", "delete_emptydir_data=True", "wait_s=90")
+    report = succeeded("remove_node", "worker-1", "wait_s=90")
 
     assert any("an orchestration, process" in note for note in report["notes"]), report["notes"]
     assert find_processes("[f]un=state.orchestrate") == set()

@@ -96,13 +96,13 @@ def test_webhook_that_rejects_pods_is_named_and_the_node_stays_cordoned() -> Non
 def test_host_is_wiped_with_the_sudo_of_metalk8s_and_then_releases_its_volume():
     write_declaration({})
     kubectl("annotate", "--overwrite", "node", NODE, f"{SSH}user=deploy", f"{SSH}sudo-")
-    assert runner("remove_node", NODE, "dry_run=True")[1]["refusal_codes"] == ["cannot-wipe"]
+    assert "cannot-wipe" in runner("remove_node", NODE, "dry_run=True")[1]["refusal_codes"]
     kubectl("annotate", "node", NODE, f"{SSH}sudo=false")
     assert '"sudo": true' in json.dumps(run_successfully("declare", NODE))
     attached_volume.attach_to(NODE)
     on(NODE, "systemctl", "stop", "kubelet")
 
-    run_successfully("remove_node", NODE)
+    run_successfully("remove_node", NODE, "accept_loss=default")
 
     assert attached_volume.list_attachments() == []
     assert NODE not in names(get("nodes"))

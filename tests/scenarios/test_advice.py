@@ -148,7 +148,7 @@ def test_dead_voter_is_replaced_if_its_removal_would_not_allow_a_redeployment(cl
     refusal = cluster.run(preview)["refusal"]
     [forced] = [each for each in select_ours(refusal["commands"]) if "force=True" in each]
 
-    assert cluster.run(forced)["retcode"] == 0
+    assert cluster.follow_preview(forced)["retcode"] == 0
     assert cluster.expand("cp-1", redeploy=True)["retcode"] == 0
     assert list_deployed(cluster) == ["cp-2", "cp-1"]
 

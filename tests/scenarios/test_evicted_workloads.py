@@ -1,15 +1,18 @@
-"""Evicted workloads come back, or the plan and the report say which do not."""
+"""What worked before a drain works again before the host is wiped."""
 
 from collections import Counter
 
 import pytest
 
+from metalk8s_expand.cluster.workloads.recovery_rules import DISTURBANCE_ANNOTATION
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
 from metalk8s_expand.runs.journal.reader import read_journal
-from tests.fakes.pods import pod
+from tests.fakes.pods import EMPTY, pod
 from tests.simulation import situations
-from tests.simulation.cluster import METALK8S, SPARE_ADDRESS
+from tests.simulation.cluster import METALK8S
+from tests.simulation.events import select_destructive
+from tests.simulation.outcomes import select_ours
 from tests.simulation.replica_sets import DNS, FAULTS, NO_IMAGE, NO_ROOM, QUOTA
 
 pytestmark = pytest.mark.heavy
@@ -21,7 +24,6 @@ KINDS = {
     "StatefulSet": {"plural": "statefulsets"},
     "Proxy": {"group": "example.com", "plural": "proxies"},
 }
-DRAINS = ("remove_node w-1", "expand w-1 redeploy=True", "replace_node w-1")
 OVER_QUOTA = "exceeded quota: q, requested: {0}={1}, used: {0}={2}, limited: {0}=2Gi"
 
 
@@ -32,8 +34,19 @@ def operator(tmp_path):
     return operator
 
 
-def read_states(report):
-    return {each["name"]: each["state"] for each in report["unrecovered_workloads"]}
+def list_unrecovered(report):
+    return [each["name"] for each in report["unrecovered_workloads"]]
+
+
+def read_error(report):
+    [error] = [node["error"] for node in report["nodes"] if node["error"]]
+    return error
+
+
+def assert_stopped_intact(cluster, report, name="w-1"):
+    assert (report["retcode"], read_error(report)["code"]) == (7, "workload-not-recovered")
+    assert cluster.node(name)["spec"]["unschedulable"]
+    assert not [event for event in select_destructive(cluster.events) if event.node == name]
 
 
 def list_codes(result):
@@ -42,85 +55,212 @@ def list_codes(result):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("fault", FAULTS)
-def test_report_names_the_workload_with_its_cause(operator, cluster, kind, fault):
+@pytest.mark.parametrize("fault", [fault for fault in FAULTS if fault != "rejected"])
+def test_removal_stops_before_the_wipe_and_quotes_the_cause(operator, cluster, kind, fault):
     cluster.replica_sets.start("shop", "w-1", "cp-1", fault=fault, kind=kind, **KINDS[kind])
     cluster.replica_sets.start("healthy", "w-1")
 
+    report = operator.execute("remove_node w-1 drain_timeout_s=20").report
+
+    assert_stopped_intact(cluster, report)
+    [entry] = report["unrecovered_workloads"]
+    assert (entry["name"], entry["kind"], entry["nodes"]) == ("shop", kind, ["w-1"])
+    [problem] = read_error(report)["problems"]
+    assert REASONS.get(fault, "") in problem
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_rejected_pod_is_predicted_or_else_observed(operator, cluster, kind):
+    cluster.replica_sets.start("shop", "w-1", fault="rejected", kind=kind, **KINDS[kind])
+
+    outcome = operator.run("remove_node w-1 drain_timeout_s=20")
+
+    assert outcome.exit_code == (7 if kind == "Proxy" else 5)
+    assert QUOTA in outcome.errors[0]["problems"][0]
+
+
+class TestWaysOn:
+    @pytest.fixture
+    def report(self, operator, cluster):
+        cluster.replica_sets.start("shop", "w-1", fault="no image")
+        return operator.execute("remove_node w-1 drain_timeout_s=20").report
+
+    @pytest.mark.usefixtures("report")
+    def test_repetition_waits_again_until_the_workload_is_repaired(self, operator, cluster):
+        [blocked] = cluster.remove("w-1", dry_run=True)["blocked_pods"]
+        assert blocked["cause"] == "replica-not-ready"
+        assert_stopped_intact(cluster, cluster.remove("w-1", drain_timeout_s=20))
+
+        cluster.after(30, cluster.replica_sets.repair)
+
+        assert operator.run("remove_node w-1").exit_code == 0
+
+    def test_node_can_be_kept(self, operator, cluster, report):
+        keep, _accept = select_ours(read_error(report)["commands"])[:2]
+
+        assert operator.run(keep).exit_code == 0
+        assert not cluster.node("w-1")["spec"].get("unschedulable")
+
+    def test_loss_can_be_accepted(self, operator, report):
+        _keep, accept = select_ours(read_error(report)["commands"])[:2]
+
+        outcome = operator.run(accept)
+
+        assert (outcome.exit_code, list_unrecovered(outcome.report)) == (0, ["shop"])
+        for result in (outcome.preview.result, outcome.report):
+            assert [loss["name"] for loss in result["accepted_losses"]] == ["ns/shop"]
+
+    @pytest.mark.usefixtures("report")
+    @pytest.mark.parametrize("is_cordoned_again", [False, True])
+    def test_uncordon_ends_the_wait(self, operator, cluster, is_cordoned_again):
+        cluster.uncordon("w-1")
+        if is_cordoned_again:
+            cluster.cordon("w-1")
+
+        assert operator.run("remove_node w-1").exit_code == 0
+
+
+@pytest.mark.parametrize("value", ["", "[]", '[0, null, [["../x", "v1", "a", "b", "", 1, true]]]'])
+def test_annotation_that_a_kubelet_has_made_up_is_ignored(cluster, value):
+    cluster.workloads.protect("w-1")
+    cluster.remove("w-1", drain_timeout_s=1)
+    cluster.repair()
+    cluster.node("w-1")["metadata"]["annotations"][DISTURBANCE_ANNOTATION] = value
+
+    assert cluster.remove("w-1")["retcode"] == 0
+
+
+def test_slow_workload_is_waited_for(operator, cluster):
+    cluster.replica_sets.start("shop", "w-1", fault="slow")
+    cluster.after(120, cluster.replica_sets.repair)
+
     report = operator.execute("remove_node w-1").report
 
-    [entry] = report["unrecovered_workloads"]
-    assert (report["retcode"], entry["kind"], entry["nodes"]) == (0, kind, ["w-1"])
-    assert read_states(report) == {"shop": FAULTS[fault]}
-    assert REASONS.get(fault, "") in entry["reason"]
-    code = "workload-starting" if fault == "slow" else "workload-not-recovered"
-    assert list_codes(report)[0] == code
-    assert cluster.read_latest_report()["unrecovered_workloads"] == [entry]
+    assert (report["retcode"], list_unrecovered(report), report["accepted_losses"]) == (0, [], [])
 
 
-@pytest.mark.parametrize("command", DRAINS)
-def test_every_drain_is_predicted_and_checked(operator, cluster, command):
-    if command.startswith("replace"):
-        cluster.declare_like("w-1", "w-1", address=SPARE_ADDRESS)
-    cluster.replica_sets.start("shop", "w-1", fault="rejected")
+@pytest.mark.parametrize("consent", ["accept_loss=ns/shop:data", "delete_emptydir_data=True"])
+def test_consent_to_its_files_does_not_give_a_workload_up(operator, cluster, consent):
+    cluster.replica_sets.start("shop", "w-1", fault="no image", volumes=[EMPTY])
 
-    outcome = operator.run(command)
+    report = operator.execute(f"remove_node w-1 drain_timeout_s=20 {consent}").report
 
-    assert "workload-will-not-return" in [each["code"] for each in outcome.preview.remarks]
-    [entry] = outcome.report["unrecovered_workloads"]
-    assert (outcome.exit_code, entry["name"]) == (0, "shop")
+    assert_stopped_intact(cluster, report)
 
 
-def test_forced_removal_checks_the_released_workloads(operator, cluster):
-    cluster.replica_sets.start("shop", "w-1", fault="no room")
+def test_forced_removal_names_the_released_workloads_and_waits_for_none(operator, cluster):
+    cluster.replica_sets.start("shop", "w-1", fault="no room", volumes=[EMPTY])
     cluster.power_off("w-1")
 
     report = operator.run("remove_node w-1 force=True").report
 
-    assert read_states(report) == {"shop": "unschedulable"}
+    assert (report["retcode"], list_unrecovered(report)) == (0, ["shop"])
+    assert [loss["name"] for loss in report["accepted_losses"]] == ["ns/shop:data"]
 
 
-def test_warning_is_printed_before_the_host_is_wiped(cluster):
-    cluster.replica_sets.start("shop", "w-1", fault="no image")
+def test_workload_that_fails_after_the_drain_keeps_the_host(cluster):
+    cluster.replica_sets.start("shop", "cp-1")
 
-    cluster.remove("w-1")
+    def crash():
+        cluster.replica_sets.sets["shop"].fault = "no image"
+        cluster.replica_sets.list_pods("shop")[0]["status"]["conditions"] = []
+        cluster.clock.time += 10
 
-    lines = [line.text for line in read_journal(cluster.kube).lines]
-    first = [
-        next(i for i, line in enumerate(lines) if text in line) for text in (NO_IMAGE, "retire")
-    ]
-    assert first == sorted(first)
+    cluster.when(lambda: cluster.nodes_with("voter removed"), crash)
 
-
-def test_failed_drain_names_what_it_has_evicted_and_so_does_the_next(cluster):
-    cluster.replica_sets.start("shop", "w-1", fault="no room")
-    cluster.replica_sets.start("guarded", "w-1", fault="no image")
-    cluster.kube.pods_by_name["guarded-1"]["status"]["conditions"] = []
-    cluster.kube.rejections["guarded-1"] = (429, "disruption budget")
-
-    report = cluster.remove("w-1", drain_timeout_s=20)
-
-    cluster.kube.rejections.clear()
-    repeated = cluster.remove("w-1")
-
-    assert (report["retcode"], read_states(report)) == (7, {"shop": "unschedulable"})
-    assert read_states(repeated) == {"shop": "unschedulable", "guarded": "failing"}
+    assert cluster.remove("cp-1", drain_timeout_s=20)["retcode"] == 7
+    assert not cluster.machine("cp-1").is_wiped
 
 
-def test_sibling_that_becomes_ready_replaces_no_pod(cluster):
+def test_replica_that_a_budget_has_waited_for_counts(cluster):
     cluster.replica_sets.start("shop", "w-1", "cp-1", fault="no room")
     sibling = cluster.kube.pods_by_name["shop-2"]
     ready, sibling["status"] = sibling["status"], {}
-    cluster.kube.on_eviction = lambda name: sibling.update(status=ready)
+    cluster.kube.rejections["shop-1"] = (429, "disruption budget")
+    cluster.after(12, lambda: (sibling.update(status=ready), cluster.kube.rejections.clear()))
 
-    assert read_states(cluster.remove("w-1")) == {"shop": "unschedulable"}
+    assert_stopped_intact(cluster, cluster.remove("w-1", drain_timeout_s=30))
+
+
+def test_later_node_keeps_its_replica_of_a_workload_that_does_not_recover(operator, cluster):
+    cluster.add("w-2")
+    cluster.replica_sets.start("shop", "w-1", "w-2", fault="no image")
+
+    report = operator.execute("remove_node w-1,w-2 max_parallel=1 drain_timeout_s=20").report
+
+    assert [node["error"]["code"] for node in report["nodes"]] == ["workload-not-recovered"] * 2
+    assert cluster.replica_sets.count_ready("shop") == 1
 
 
 def test_pod_that_returns_to_the_departing_node_has_not_recovered(cluster):
-    cluster.replica_sets.start("shop", "w-1")
+    cluster.replica_sets.start("shop", "w-1", tolerations=[{"operator": "Exists"}])
     cluster.replica_sets._find_node = lambda name: "w-1"
 
-    assert read_states(cluster.remove("w-1")) == {"shop": "unschedulable"}
+    assert_stopped_intact(cluster, cluster.remove("w-1", drain_timeout_s=20))
+
+
+def test_pods_of_a_deleted_node_are_drained_too(operator, cluster):
+    cluster.replica_sets.start("shop", "w-1", fault="no image")
+    cluster.delete_node("w-1")
+
+    assert cluster.remove("w-1", drain_timeout_s=20)["retcode"] == 7
+    assert not cluster.machine("w-1").is_wiped
+
+
+class TestPreemption:
+    @pytest.fixture(autouse=True)
+    def _workloads(self, cluster):
+        cluster.replica_sets.start("batch", "cp-1", "cp-2")
+        cluster.replica_sets.start("shop", "w-1")
+        cluster.replica_sets.sets["shop"].preempts = "batch"
+
+    def test_victim_is_named_also_by_a_repetition(self, operator, cluster):
+        for _ in range(2):
+            report = operator.execute("remove_node w-1 drain_timeout_s=20").report
+
+            assert_stopped_intact(cluster, report)
+            assert list_unrecovered(report) == ["batch"]
+
+    def test_victim_that_finds_room_blocks_nothing(self, operator, cluster):
+        cluster.after(30, cluster.replica_sets.repair)
+
+        assert operator.execute("remove_node w-1").exit_code == 0
+
+    def test_victim_without_a_controller_is_named(self, cluster):
+        metadata = cluster.kube.pods_by_name["batch-1"]["metadata"]
+        cluster.kube.pods_by_name["lone"] = cluster.kube.pods_by_name.pop("batch-1")
+        metadata["name"] = "lone"
+        del cluster.kube.pods_by_name["batch-2"]
+        cluster.replica_sets.sets["batch"].obj["spec"]["replicas"] = 0
+
+        report = cluster.remove("w-1", drain_timeout_s=20)
+
+        assert_stopped_intact(cluster, report)
+        assert list_unrecovered(report) == ["lone"]
+
+    def test_preemption_by_another_workload_is_not_ours(self, cluster):
+        cluster.replica_sets.sets["shop"].preempts = ""
+        cluster.replica_sets.start("other", "cp-1")
+        [other] = cluster.replica_sets.list_pods("other")
+        cluster.replica_sets.sets["other"].preempts = "batch"
+        cluster.after(3, lambda: cluster.replica_sets._preempt("other", other))
+
+        assert cluster.remove("w-1")["retcode"] == 0
+
+
+@pytest.mark.parametrize("old", ["w-1", "cp-1"])
+def test_old_node_stays_intact_if_its_successor_dies_during_the_drain(operator, cluster, old):
+    new = old.replace("1", "9")
+    cluster.declare(new)
+    cluster.when(
+        lambda: old in cluster.nodes_with("pod evicted"),
+        lambda: setattr(cluster.machine(new), "is_on", False),
+    )
+
+    report = operator.execute(f"replace_node {old} new={new} drain_timeout_s=20").report
+
+    assert read_error(report)["code"] == "replacement-not-ready"
+    assert not select_destructive(cluster.events)
 
 
 def running(**status):
@@ -128,19 +268,16 @@ def running(**status):
 
 
 @pytest.mark.parametrize(
-    ("node", "status", "event", "state"),
+    ("node", "status", "event", "reason"),
     [
-        ("cp-1", running(), ("Unhealthy", "Readiness probe failed: hunter2"), "starting"),
-        ("cp-1", running(lastState={"terminated": {"exitCode": 1}}), None, "failing"),
-        ("cp-1", {}, ("FailedMount", "secret not found"), "failing"),
-        ("cp-1", {}, ("FailedAttachVolume", "Multi-Attach error for volume"), "starting"),
-        ("cp-1", {}, ("FailedScheduling", "no room"), "starting"),
-        ("cp-1", {"phase": "Failed", "reason": "OutOfcpu"}, None, "failing"),
-        ("", {"nominatedNodeName": "cp-1"}, None, "starting"),
-        ("", {}, None, "unschedulable"),
+        ("cp-1", running(), ("Unhealthy", "Readiness probe failed: hunter2"), "probe failed"),
+        ("cp-1", running(lastState={"terminated": {"exitCode": 1}}), None, "code 1"),
+        ("cp-1", {}, ("FailedMount", "secret not found"), "secret not found"),
+        ("cp-1", {"phase": "Failed", "reason": "OutOfcpu"}, None, "OutOfcpu"),
+        ("", {}, None, "Pending"),
     ],
 )
-def test_state_follows_from_the_new_pod_and_its_events(cluster, node, status, event, state):
+def test_reason_comes_from_the_new_pod_and_its_events(cluster, node, status, event, reason):
     cluster.replica_sets.start("shop", "w-1", fault="controller down")
     cluster.replica_sets._advance = lambda name, pod: None
     cluster.kube.on_eviction = lambda name: name == "shop-1" and create()
@@ -154,20 +291,17 @@ def test_state_follows_from_the_new_pod_and_its_events(cluster, node, status, ev
         subject = {"metadata": {"name": "e"}, "involvedObject": {"uid": "uid-shop-2"}}
         cluster.kube.put("/api/v1/namespaces/ns/events", {**body, **subject})
 
-    report = cluster.remove("w-1")
+    report = cluster.remove("w-1", drain_timeout_s=20)
 
-    assert read_states(report) == {"shop": state}
+    assert reason in read_error(report)["problems"][0]
     assert "hunter2" not in str(report)
 
 
-@pytest.mark.parametrize("limit", [0, 1])
-def test_plan_warns_about_a_job_without_retries(cluster, limit):
-    job = cluster.replica_sets.start("job", "w-1", kind="Job", group="batch", plural="jobs")
-    job["spec"]["backoffLimit"] = limit
+def test_workload_that_was_already_down_blocks_nothing(operator, cluster):
+    cluster.replica_sets.start("shop", "w-1", fault="rejected")
+    cluster.kube.pods_by_name["shop-1"]["status"]["conditions"] = []
 
-    plan = cluster.remove("w-1", dry_run=True)
-
-    assert ("workload-will-not-return" in list_codes(plan)) == (limit == 0)
+    assert operator.run("remove_node w-1").exit_code == 0
 
 
 def test_replica_that_was_already_broken_is_not_blamed_on_the_drain(cluster):
@@ -176,47 +310,52 @@ def test_replica_that_was_already_broken_is_not_blamed_on_the_drain(cluster):
     broken["metadata"]["ownerReferences"][0].update(name="shop", uid="uid-shop")
     cluster.kube.put_pod(broken, "cp-1")
 
-    assert read_states(cluster.remove("w-1")) == {}
+    report = cluster.remove("w-1")
+
+    assert (report["retcode"], list_unrecovered(report)) == (0, [])
 
 
 @pytest.mark.parametrize(
     "change",
     [
         {"spec": {"replicas": 0}},
-        {"spec": {"suspend": True}},
+        {"spec": {"replicas": 1, "suspend": True}},
         {"status": {"conditions": [{"type": "Complete", "status": "True"}]}},
         {"metadata": {"name": "shop", "namespace": "ns", "deletionTimestamp": "now"}},
     ],
 )
-def test_owner_that_wants_no_more_pods_is_not_named(cluster, change):
+def test_owner_that_wants_no_more_pods_is_not_waited_for(cluster, change):
     owner = cluster.replica_sets.start("shop", "w-1", fault="controller down")
     cluster.kube.on_eviction = lambda name: owner.update(change)
 
-    assert read_states(cluster.remove("w-1")) == {}
+    report = cluster.remove("w-1")
+
+    assert (report["retcode"], list_unrecovered(report)) == (0, [])
 
 
-def test_check_that_cannot_read_says_so_and_keeps_the_exit_code(cluster):
+@pytest.mark.parametrize("is_after_eviction", [False, True])
+def test_workload_that_cannot_be_counted_holds_the_node_back(cluster, is_after_eviction):
     def fail(request):
-        if request == "GET /api/v1/namespaces/ns/pods":
+        is_due = not is_after_eviction or "shop-1" in cluster.kube.evicted
+        if is_due and request == "GET /api/v1/namespaces/ns/pods":
             raise UnreachableError("down")
 
     cluster.replica_sets.start("shop", "w-1")
     cluster.kube.fail = fail
 
-    report = cluster.remove("w-1")
+    assert cluster.remove("w-1", drain_timeout_s=20)["retcode"] == 7
+    assert ("shop-1" in cluster.kube.evicted) == is_after_eviction
+    assert not cluster.machine("w-1").is_wiped
 
-    assert (report["retcode"], read_states(report)) == (0, {"shop": "unknown"})
 
+def test_stuck_rollout_is_no_reason_to_refuse(cluster):
+    owner = cluster.replica_sets.start("shop", "w-1", kind="Deployment", plural="deployments")
+    owner["spec"]["template"]["spec"]["serviceAccountName"] = "missing"
+    cluster.kube.admit = lambda method, path, body: (
+        (403, "no such service account") if "serviceAccountName" in body["spec"] else None
+    )
 
-def test_slow_start_holds_nothing_up_and_a_stuck_workload_only_seconds(operator):
-    elapsed = {}
-    for fault in ("", "slow", "no room"):
-        cluster = operator.copy(fault or "healthy").cluster
-        cluster.replica_sets.start("shop", "w-1", fault=fault)
-        elapsed[fault] = cluster.remove("w-1")["elapsed"]
-
-    assert elapsed["slow"] == pytest.approx(elapsed[""], abs=0.1)
-    assert elapsed["no room"] <= elapsed[""] + 3.1
+    assert cluster.remove("w-1", dry_run=True)["retcode"] == 0
 
 
 @pytest.mark.parametrize(
@@ -241,13 +380,12 @@ def test_prediction_counts_what_the_eviction_frees(cluster, rejection, is_predic
 
     plan = cluster.remove("w-1", dry_run=True)
 
-    assert (plan["retcode"], "workload-will-not-return" in list_codes(plan)) == (0, is_predicted)
+    assert plan["refusal_codes"] == ["workload-will-not-return"] * is_predicted
 
 
-@pytest.mark.parametrize("fault", ["", "no room"])
-def test_requests_for_each_of_100_owners_are_bounded(cluster, fault):
+def test_requests_for_each_of_100_owners_are_bounded(cluster):
     for number in range(100):
-        cluster.replica_sets.start(f"shop-{number}", "w-1", fault=fault)
+        cluster.replica_sets.start(f"shop-{number}", "w-1")
     requests = Counter()
     cluster.kube.fail = lambda request: requests.update(["/namespaces/ns/" in request])
     cluster.replica_sets.settle, settle = lambda: None, cluster.replica_sets.settle
@@ -255,8 +393,8 @@ def test_requests_for_each_of_100_owners_are_bounded(cluster, fault):
 
     report = cluster.remove("w-1")
 
-    assert len(report["unrecovered_workloads"]) == (100 if fault else 0)
-    assert requests[True] <= 100 * (11 if fault else 7) + 20
+    assert (report["retcode"], report["unrecovered_workloads"]) == (0, [])
+    assert requests[True] <= 100 * 7 + 20
 
 
 class TestDns:
@@ -265,8 +403,7 @@ class TestDns:
         [
             ("remove_node w-1", ("w-1", "w-1")),
             ("remove_node w-1,w-2", ("w-1", "w-2")),
-            ("expand w-1 redeploy=True", ("w-1", "w-1", "w-1")),
-            ("expand w-1,w-2 redeploy=True", ("w-1", "w-2")),
+            ("remove_node w-1", ("w-1", "w-1", "w-1")),
         ],
     )
     def test_a_replica_is_always_ready(self, operator, cluster, command, hosts):
@@ -279,19 +416,21 @@ class TestDns:
 
         assert (report["retcode"], min(counts)) == (0, 1)
 
-    @pytest.mark.parametrize(
-        ("replicas", "fault", "limit_s"), [(1, "", 0), (2, "no room", 12), (2, "slow", 32)]
-    )
-    def test_last_replica_leaves_if_no_other_becomes_ready(
-        self, operator, replicas, fault, limit_s
-    ):
-        usual = operator.copy().cluster.remove("w-1")["elapsed"]
-        operator.cluster.replica_sets.start(DNS, *["w-1"] * replicas, fault=fault)
+    def test_only_replica_leaves(self, operator, cluster):
+        cluster.replica_sets.start(DNS, "w-1")
 
-        report = operator.cluster.remove("w-1", drain_timeout_s=60)
+        assert operator.execute("remove_node w-1").exit_code == 0
 
-        assert report["retcode"] == 0
-        assert report["elapsed"] <= usual + limit_s + 3.1
+    @pytest.mark.parametrize("fault", ["no room", "slow"])
+    def test_last_replica_stays_until_its_loss_is_accepted(self, operator, cluster, fault):
+        cluster.replica_sets.start(DNS, "w-1", "w-1", fault=fault)
+
+        for _ in range(2):
+            report = operator.execute("remove_node w-1 drain_timeout_s=20").report
+            assert (report["retcode"], cluster.replica_sets.count_ready(DNS)) == (7, 1)
+
+        _keep, accept = select_ours(read_error(report)["commands"])[:2]
+        assert operator.execute(accept).exit_code == 0
 
     @pytest.mark.parametrize("others", [(), ("infra-2",)])
     def test_restart_that_leaves_all_replicas_on_one_node_is_reported(self, cluster, others):

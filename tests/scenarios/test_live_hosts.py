@@ -217,13 +217,3 @@ def test_copy_keeps_its_name_from_being_removed(operator, cluster):
     cluster.clone(cluster.machine("w-1"))
 
     assert COPY_ADDRESS in assert_refused(operator, "remove_node w-1", "duplicate-host")
-
-
-@pytest.mark.parametrize("cause", ["nothing", "no Node", "toleration"])
-def test_plan_warns_about_pods_that_the_reset_stops(operator, cluster, cause):
-    if cause == "no Node":
-        cluster.delete_node("w-1")
-    elif cause == "toleration":
-        cluster.kube.pods_by_name["web-w-1"]["spec"]["tolerations"] = [{"operator": "Exists"}]
-
-    assert operator.preview("remove_node w-1").warns_of_eviction("w-1") == (cause != "nothing")

@@ -163,7 +163,7 @@ def test_registry_wait_looks_at_the_agent(cluster, first_wait, has_agent):
         agent = pod("agent", "StatefulSet", metadata=metadata, **build_status(CRASHING))
         cluster.kube.put_pod(agent, "w-1")
 
-    [node] = cluster.remove("w-1", drain_timeout_s=30)["nodes"]
+    [node] = cluster.remove("w-1", drain_timeout_s=30, accept_loss="cluster:registry")["nodes"]
 
     cause = CRASH if has_agent else registry.NO_AGENT
     assert node["error"]["code"] == "registry-archives-not-released"

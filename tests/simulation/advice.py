@@ -31,6 +31,8 @@ OUTSIDE_CAUSES = {
     *("host-is-missing", "leftovers-files", "node-is-alive"),
     # The users' Pods do not leave.
     *("drain-timeout", "eviction-not-allowed", "pods"),
+    # They would not work elsewhere, or the cluster needs the node.
+    *("workload-not-recovered", "workload-will-not-return", "cluster-needs-node"),
     # The request itself is wrong.
     *("indispensable", "invalid-argument", "stale-node-renamed"),
 }
@@ -45,7 +47,7 @@ UPKEEP = re.compile("proxy|controller manager|learner (promoted|removed)|leaders
 ON_RETURN = re.compile("starts again")
 ON_REQUEST = re.compile("To replace the host instead|after all|then add all unregistered")
 # These accept a loss or a risk, which the operator of the searches never does.
-WAIVER = re.compile("delete_|probe=False")
+WAIVER = re.compile("accept_loss|delete_|probe=False")
 COMMAND_IN_PROSE = re.compile(rf"\brun ({'|'.join(RUNS)}) with \w+=")
 
 
@@ -123,6 +125,8 @@ def compare(request, suggestion):
         applies &= option != "max_parallel" or len(list_names(suggestion)) != 1
         # The same nodes can be given without their keyword.
         applies &= option != "nodes" or list_names(suggestion) != list_names(request)
+        # A further loss is added to those that are accepted already.
+        applies &= option != "accept_loss" or not str(keywords.get(option)).startswith(f"{value},")
         if applies and option not in TRANSIENT_OPTIONS and keywords.get(option) != value:
             yield f"{suggestion} drops {option}"
 

@@ -83,6 +83,7 @@ class Process:
         self._pauses = 0
         self._requests = set()
         self.function = self.last_request = ""
+        self.keywords = {}
         # The content of the master's cache at the moment of a kill.
         self.last_files = None
         # The locks that a thread would be renewing.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from tests.simulation import advice, goals, hazards, replica_sets, workloads, world
+from tests.simulation import advice, goals, hazards, losses, replica_sets, workloads, world
 from tests.simulation.events import DESTRUCTIVE, Event, select_destructive
 from tests.simulation.faults import TRANSIENT
 from tests.simulation.world import HOST_DIES
@@ -25,8 +25,6 @@ STEP_EVENTS = {
     "deploy": {
         *("preparation started", "deployment started", "learner added", "learner promoted"),
         *("etcd cleared", "roles changed", "cordon changed", "out-of-service changed"),
-        # A replica of CoreDNS.
-        "pod evicted",
         # Its rollback.
         *("node withdrawn", "learner removed", "manifest removed"),
     },
@@ -83,10 +81,6 @@ def saves_a_snapshot_first(cluster, outcome):
 def stops_forcing_when_the_kubelet_returns(cluster, outcome):
     if outcome.keywords.get("force"):
         yield from _list_incidents(outcome, hazards.KUBELET_IS_BACK)
-
-
-def keeps_protected_pods(cluster, outcome):
-    yield from _list_incidents(outcome, workloads.LOST)
 
 
 def begins_no_removal_that_cannot_end(cluster, outcome):
@@ -242,26 +236,6 @@ def keeps_one_writer(cluster, outcome):
     yield from _list_incidents(outcome, workloads.RELEASED)
 
 
-def evicts_without_surprise(cluster, outcome):
-    """``follows_its_plan`` checks that the dry run has the warning too."""
-    if outcome.result is not None and (outcome.report or not outcome.exit_code):
-        yield from _find_unannounced_kills(outcome, outcome)
-
-
-def names_the_workloads_that_do_not_come_back(cluster, outcome):
-    if "unrecovered_workloads" not in outcome.report:
-        return
-    states = {each["name"]: each["state"] for each in outcome.report["unrecovered_workloads"]}
-    for name, each in cluster.replica_sets.sets.items():
-        state, is_short = states.get(name), cluster.replica_sets.is_short(name)
-        if state is None and is_short and name in cluster.replica_sets.evicted:
-            yield f"{name} lacks a Pod, but is not in the report"
-        elif state and not outcome.fault and not is_short:
-            yield f"{name} has recovered, but is reported as {state}"
-        elif state and not outcome.fault and state != replica_sets.FAULTS.get(each.fault, state):
-            yield f"{name} has the fault {each.fault}, but is reported as {state}"
-
-
 def keeps_a_replica_of_the_dns(cluster, outcome):
     yield from _list_incidents(outcome, replica_sets.NO_DNS)
 
@@ -301,7 +275,7 @@ AFTER_EVERY_COMMAND = (
     keeps_the_control_plane,
     destroys_only_named_nodes,
     keeps_one_writer,
-    keeps_protected_pods,
+    *losses.INVARIANTS,
     yields_to_an_upgrade,
     stops_without_its_lock,
     stops_on_request,
@@ -310,8 +284,6 @@ AFTER_EVERY_COMMAND = (
     begins_no_removal_that_cannot_end,
     drains_only_cordoned_nodes,
     withdraws_no_master_that_must_stay,
-    evicts_without_surprise,
-    names_the_workloads_that_do_not_come_back,
     keeps_a_replica_of_the_dns,
     keeps_workloads_off_unverified_nodes,
     keeps_the_cordons_of_the_operator,
@@ -362,18 +334,6 @@ def follows_its_plan(cluster, outcome, preview):
     for event in outcome.own_events:
         if event.node and (event.kind, event.node) not in announced:
             yield f"{event} is not in the plan"
-    yield from _find_unannounced_kills(outcome, preview)
-
-
-def _find_unannounced_kills(outcome, announcement):
-    for incident in outcome.incidents:
-        # A deployment still drains the Pods that it gets from someone who uncordons its node.
-        is_redeployed = incident.kind == workloads.REDEPLOYED and not _has_fault(
-            outcome, world.UNCORDON
-        )
-        needs_warning = incident.kind == workloads.KILLED or is_redeployed
-        if needs_warning and not announcement.warns_of_eviction(incident.node):
-            yield str(incident)
 
 
 def ignores_a_transient_failure(cluster, outcome, undisturbed):

@@ -77,6 +77,7 @@ class Operator:
         running = cluster.workloads.list_visibly_running() if "force" in command else []
         accessible = cluster.ssh.list_accessible()
         cluster.replica_sets.evicted.clear()
+        cluster.replica_sets.released.clear()
         result = cluster.run(command, process)
         cluster.settle()
         process.end_blind_spot()

@@ -107,11 +107,6 @@ class Outcome:
     def did_blindly(self, kind):
         return any(self.events[index].kind == kind for index in self.blind_spot)
 
-    def warns_of_eviction(self, node):
-        return any(
-            (each["code"], each.get("node")) == ("evicts-pods", node) for each in self.remarks
-        )
-
 
 def list_names(line):
     _, arguments, keywords = parse_command(line.split(" && ")[0])

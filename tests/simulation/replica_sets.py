@@ -5,9 +5,11 @@ Unlike the Pods of ``workloads.py``, these should come back after a drain, unles
 
 from __future__ import annotations
 
+import copy
 from collections import Counter
 from dataclasses import dataclass, field
 
+from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
 from tests.fakes.kube import PODS
 from tests.fakes.kubelets import NAMESPACE
@@ -15,17 +17,15 @@ from tests.simulation.workloads import Incident
 
 DNS = "coredns"
 NO_DNS = "has lost its last Ready replica of CoreDNS"
+DATA_LOST = "has lost its emptyDir"
+LEFT_DOWN = "lacks a Pod, but its node is dismantled"
+SUCCESSOR_DOWN = "although its successor is down"
 QUOTA = 'pods "x" is forbidden: failed quota: memory: must specify requests.memory'
 NO_ROOM = "0/4 nodes are available: 4 Insufficient cpu"
 NO_IMAGE = "Back-off pulling image"
-# What keeps the new Pods of a workload from running, and the state that a report must then have.
-FAULTS = {
-    "rejected": "not-created",
-    "controller down": "not-created",
-    "no room": "unschedulable",
-    "no image": "failing",
-    "slow": "starting",
-}
+# What keeps the new Pods of a workload from running.
+FAULTS = ("rejected", "controller down", "no room", "no image", "slow")
+EVENTS = "/api/v1/namespaces/{}/events"
 START_S = 2
 
 
@@ -33,6 +33,8 @@ START_S = 2
 class ReplicaSet:
     obj: dict
     fault: str = ""
+    # The workload whose Pod has to give way to its next one, and then finds no room.
+    preempts: str = ""
     # When each Pod was bound, by name.
     bound_at: dict = field(default_factory=dict)
 
@@ -45,13 +47,26 @@ class ReplicaSets:
         self._generations = Counter()
         # The workloads that have lost a Pod to the current command.
         self.evicted = set()
+        # Those whose Pod was on a node without a kubelet.
+        self.released = set()
+        # By cordoned node, how many Ready Pods each workload had before it lost one to the drain.
+        self.disturbed = {}
 
-    def start(self, name, *nodes, fault="", kind="ReplicaSet", group="apps", plural="replicasets"):
-        """Run one Ready Pod on each of these nodes. ``fault`` only hits their replacements."""
+    def start(
+        self, name, *nodes, fault="", kind="ReplicaSet", group="apps", plural="replicasets", **spec
+    ):
+        """Run one Ready Pod on each of these nodes. ``fault`` only hits their replacements.
+
+        ``spec`` has further fields of the Pods.
+        """
         namespace, labels = (
             ("kube-system", {"k8s-app": "kube-dns"}) if name == DNS else (NAMESPACE, {"app": name})
         )
-        template = {"metadata": {"labels": labels}, "spec": {"containers": [{"name": "main"}]}}
+        tolerations = [
+            {"key": roles.format_label_key(role), "operator": "Exists"} for role in roles.CORE
+        ]
+        spec = {"containers": [{"name": "main"}], "tolerations": tolerations, **spec}
+        template = {"metadata": {"labels": labels}, "spec": spec}
         spec = {"replicas": len(nodes), "selector": {"matchLabels": labels}, "template": template}
         metadata = {"name": name, "namespace": namespace, "uid": f"uid-{name}"}
         obj = {"apiVersion": f"{group}/v1", "kind": kind, "metadata": metadata, "spec": spec}
@@ -64,6 +79,29 @@ class ReplicaSets:
         if fault == "rejected":
             self._kube.creation_rejections[name] = (403, QUOTA)
         return obj
+
+    def format_scope(self, name):
+        return f"{self.sets[name].obj['metadata']['namespace']}/{name}"
+
+    def repair(self):
+        self._kube.creation_rejections.clear()
+        for each in self.sets.values():
+            each.fault = each.preempts = ""
+            each.obj.pop("status", None)
+
+    def judge(self, action, node):
+        """Record what speaks against dismantling this node now."""
+        if action not in ("api server stopped", "wiped"):
+            return
+        incidents = self._cluster.workloads.incidents
+        for name, count in self.disturbed.get(node, {}).items():
+            staying = [pod for pod in self.list_pods(name) if pod["spec"]["nodeName"] != node]
+            if sum(map(_is_ready, staying)) < min(count, self.sets[name].obj["spec"]["replicas"]):
+                incidents.append(Incident(LEFT_DOWN, node, self.format_scope(name)))
+        new = self._cluster.process.keywords.get("new", node)
+        is_joined = new != node and "status" in self._kube.nodes_by_name.get(new, {})
+        if is_joined and new in self._kube.dead_kubelets:
+            incidents.append(Incident(SUCCESSOR_DOWN, node, action))
 
     def list_pods(self, name):
         """Return the Pods of a workload that are not terminating."""
@@ -92,25 +130,51 @@ class ReplicaSets:
         node = pod["spec"]["nodeName"]
         is_last = _is_ready(pod) and self.count_ready(name) == 1
         has_kubelet = node not in self._kube.dead_kubelets
+        if not has_kubelet:
+            self.released.add(name)
+        elif "deletionTimestamp" not in pod["metadata"]:
+            self._note_disturbance(name, pod, node)
         if name == DNS and others and is_last and has_kubelet and self._find_node(name, node):
             self._cluster.workloads.incidents.append(Incident(NO_DNS, node, "drained, and"))
 
-    def drain(self, node, started):
-        """Do what the drain in MetalK8s's deployment does, whose job has ``started`` at this time."""
-        evicted = set(self.evicted)
-        for name in self.sets:
-            for pod in self.list_pods(name):
-                if pod["spec"]["nodeName"] == node:
-                    self.note_eviction(pod)
-                    metadata = pod["metadata"]
-                    self._kube._delete(
-                        f"{PODS.format(metadata['namespace'])}/{metadata['name']}", {}
-                    )
-        # No run answers for the job of a killed one.
-        if started < self._cluster.called_at:
-            self.evicted = evicted
+    def _note_disturbance(self, name, pod, node):
+        if _is_ready(pod):
+            self.disturbed.setdefault(node, {}).setdefault(name, self.count_ready(name))
+        if any(each.get("emptyDir") == {} for each in pod["spec"].get("volumes", ())):
+            incident = Incident(DATA_LOST, node, self.format_scope(name))
+            self._cluster.workloads.incidents.append(incident)
+
+    def _preempt(self, name, preemptor):
+        """Do what the scheduler does, which ignores disruption budgets."""
+        each = self.sets[name]
+        victim_name, each.preempts = each.preempts, ""
+        victim = self.list_pods(victim_name)[0]
+        for counts in self.disturbed.values():
+            if name in counts:
+                counts.setdefault(victim_name, self.count_ready(victim_name))
+        self.evicted.add(victim_name)
+        self.sets[victim_name].fault = "no room"
+        namespace = victim["metadata"]["namespace"]
+        del self._kube.objects[PODS.format(namespace)][victim["metadata"]["name"]]
+        references = [
+            {key: pod["metadata"][key] for key in ("namespace", "name", "uid")}
+            for pod in (victim, preemptor)
+        ]
+        event = {
+            "metadata": references[0],
+            "involvedObject": references[0],
+            "related": references[1],
+            "reason": "Preempted",
+            "eventTime": format_micro_time(self._cluster.clock.now()),
+        }
+        self._kube.put(EVENTS.format(namespace), event)
 
     def settle(self):
+        # An uncordon ends a drain, and whatever is down by then counts as broken.
+        nodes = self._kube.nodes_by_name
+        for node in list(self.disturbed):
+            if not nodes.get(node, {"spec": {}})["spec"].get("unschedulable"):
+                del self.disturbed[node]
         for name, each in self.sets.items():
             missing = each.obj["spec"]["replicas"] - len(self.list_pods(name))
             if each.fault == "rejected" and missing:
@@ -133,11 +197,13 @@ class ReplicaSets:
         metadata = obj["metadata"]
         timestamp = format_micro_time(self._cluster.clock.now())
         event = {"metadata": metadata, "involvedObject": metadata, "lastTimestamp": timestamp}
-        path = f"/api/v1/namespaces/{metadata['namespace']}/events"
+        path = EVENTS.format(metadata["namespace"])
         self._kube.put(path, {**event, "type": "Warning", **failure})
 
     def _advance(self, name, pod):
         each, now = self.sets[name], self._cluster.clock.time
+        if each.preempts:
+            self._preempt(name, pod)
         if not pod["spec"]["nodeName"]:
             pod["spec"]["nodeName"] = "" if each.fault == "no room" else self._find_node(name)
             each.bound_at[pod["metadata"]["name"]] = now
@@ -174,15 +240,20 @@ class ReplicaSets:
             # Each Pod has another revision, as in a rollout.
             labels["pod-template-hash"] = revision = f"r{self._generations[name]}"
             owner.update(kind="ReplicaSet", name=f"{name}-{revision}")
+            metadata = {**obj["metadata"], "name": owner["name"]}
+            path = f"/apis/apps/v1/namespaces/{metadata['namespace']}/replicasets"
+            self._kube.put(path, copy.deepcopy({**obj, "kind": "ReplicaSet", "metadata": metadata}))
         metadata = {
             "name": pod_name,
             "generateName": f"{name}-",
             "namespace": obj["metadata"]["namespace"],
             "uid": f"uid-{pod_name}",
+            "creationTimestamp": format_micro_time(self._cluster.clock.now()),
             "labels": labels,
             "ownerReferences": [{**owner, "uid": f"uid-{name}", "controller": True}],
         }
-        pod = {"metadata": metadata, "status": {"phase": "Pending"}}
+        spec = copy.deepcopy(obj["spec"]["template"]["spec"])
+        pod = {"metadata": metadata, "spec": spec, "status": {"phase": "Pending"}}
         self._kube.put_pod(pod, node)
         return pod
 

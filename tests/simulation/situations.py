@@ -7,6 +7,7 @@ from pathlib import Path
 
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from tests.fakes.nodes import write_labels
+from tests.fakes.pods import EMPTY
 from tests.simulation.cluster import LONG_PAUSE_S, METALK8S, SPARE_ADDRESS, Cluster
 from tests.simulation.machines import API_SERVER, KUBELET, MINION
 from tests.simulation.operator import Operator
@@ -366,17 +367,48 @@ def remove_worker_with_a_budget(cluster):
     return "remove_node w-1 drain_timeout_s=20"
 
 
-def _evict_workloads(cluster, command):
-    cluster.replica_sets.start(DNS, "w-1", "w-1")
-    cluster.replica_sets.start("shop", "w-1", fault="rejected")
+def _evict_workload(cluster, command, name="shop", **workload):
+    cluster.replica_sets.start(name, "w-1", "w-1", **workload)
     return command
 
 
 _add_situations(
-    _evict_workloads,
-    remove_worker_with_the_dns_and_a_quota={"command": "remove_node w-1"},
-    redeploy_worker_with_the_dns_and_a_quota={"command": "expand w-1 redeploy=True"},
+    _evict_workload,
+    remove_worker_with_the_dns={"command": "remove_node w-1", "name": DNS},
+    redeploy_worker_with_data={"command": "expand w-1 redeploy=True", "volumes": [EMPTY]},
+    remove_worker_with_the_last_image={
+        "command": "remove_node w-1 drain_timeout_s=20",
+        "fault": "no image",
+    },
+    remove_worker_and_give_up_a_workload={
+        "command": "remove_node w-1 accept_loss=ns/shop",
+        "fault": "rejected",
+    },
+    remove_worker_and_give_up_its_data={
+        "command": "remove_node w-1 accept_loss=ns/shop:data dry_run=True",
+        "volumes": [EMPTY],
+    },
 )
+REFUSALS.update(
+    remove_worker_with_data=partial(_evict_workload, command="remove_node w-1", volumes=[EMPTY]),
+    remove_worker_with_a_quota=partial(
+        _evict_workload, command="remove_node w-1", fault="rejected"
+    ),
+)
+
+
+@situation
+def remove_master_with_the_last_image(cluster):
+    cluster.replica_sets.start("shop", "cp-1", fault="no image")
+    return "remove_node cp-1 drain_timeout_s=20"
+
+
+@situation
+def remove_worker_whose_pod_preempts_another(cluster):
+    cluster.replica_sets.start("batch", "cp-1")
+    cluster.replica_sets.start("shop", "w-1")
+    cluster.replica_sets.sets["shop"].preempts = "batch"
+    return "remove_node w-1 drain_timeout_s=20"
 
 
 @situation

@@ -28,7 +28,8 @@ class Storage:
         kube, now = self._cluster.kube, self._cluster.clock.time
         tainted = {name for name, node in kube.nodes_by_name.items() if is_out_of_service(node)}
         for pod in kube.pods_by_name.values() if tainted else ():
-            stays = pod["spec"].get("tolerations") or "deletionTimestamp" in pod["metadata"]
+            keys = {each.get("key") for each in pod["spec"].get("tolerations") or ()}
+            stays = keys & {None, OUT_OF_SERVICE} or "deletionTimestamp" in pod["metadata"]
             if pod["spec"]["nodeName"] in tainted and not stays:
                 kube.terminate(pod)
         for name, node in list(self._nodes.items()):

@@ -55,6 +55,8 @@ class Workloads:
         # Those of them whose step ``verify`` has not succeeded.
         self.unverified = set()
         self.incidents = []
+        # The nodes that took Pods when the current command began.
+        self.in_service = set()
         # When the scheduler last saw each Node as schedulable.
         self._schedulable_at = {}
 
@@ -120,6 +122,11 @@ class Workloads:
                 machine.container = bound and bound["metadata"]["uid"]
 
     # What the other parts report.
+
+    def note_command(self):
+        nodes = self._kube.nodes_by_name
+        live = nodes.keys() - self._kube.dead_kubelets
+        self.in_service = {name for name in live if _accepts_pods(nodes[name])}
 
     def note_registration(self, name):
         entry = self._cluster.pillar["nodes"].get(name)
@@ -202,7 +209,7 @@ class Workloads:
 
 def _accepts_pods(node):
     """The Pods tolerate the NoSchedule taints of the roles."""
-    is_ready = "status" in node and node["status"]["conditions"][0]["status"] == "True"
+    is_ready = bool(node.get("status")) and node["status"]["conditions"][0]["status"] == "True"
     return is_ready and not node["spec"].get("unschedulable") and not _list_evicting_taints(node)
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from metalk8s_expand.cluster.nodes.roles import INFRA, format_label_key
 from metalk8s_expand.cluster.workloads import dns
-from metalk8s_expand.cluster.workloads.placement import find_unschedulable
+from metalk8s_expand.cluster.workloads.placement import predict_placement
+from metalk8s_expand.cluster.workloads.replicas import is_up
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN, MERGE_PATCH
@@ -53,13 +54,13 @@ def find_shared_node(kube: Kube) -> list[Problem]:
 
     The anti-affinity of new Pods also counts the old ones, so it steers them all to a new node.
     """
-    replicas = dns.select_ready_replicas(dns.list_replicas(kube))
+    replicas = list(filter(is_up, dns.list_replicas(kube)))
     hosts = {pod["spec"]["nodeName"] for pod in replicas}
     if len(replicas) < 2 or len(hosts) > 1:
         return []
     [host] = hosts
     others = [each for each in kube.nodes(format_label_key(INFRA)) if get_name(each) != host]
-    if find_unschedulable(replicas[:1], others, lambda node: ()):
+    if predict_placement(replicas[:1], others, lambda node: ()).unschedulable:
         return []
     message = Hint(
         "all replicas of CoreDNS run on this node since their restart; to move one, on the"

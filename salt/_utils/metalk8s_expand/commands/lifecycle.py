@@ -13,7 +13,8 @@ from typing import Any, Protocol
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.hosts import prepared_hosts
-from metalk8s_expand.cluster.workloads.recovery_rules import describe_workload
+from metalk8s_expand.cluster.nodes.drain_rules import Owner
+from metalk8s_expand.cluster.workloads.recovery_rules import describe_shortage
 from metalk8s_expand.commands.boundary import convert_exception
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.exclusive_run import RunScope, run_exclusively
@@ -38,7 +39,6 @@ from metalk8s_expand.runs.reports.schema import ClusterChangeData
 from metalk8s_expand.runs.reports.storage import read_cluster_state, save_report
 from metalk8s_expand.runs.reports.versions import read_versions
 from metalk8s_expand.runs.result import OperationResult
-from metalk8s_expand.runs.workloads import find_unrecovered_workloads
 
 RUN_FUNCTIONS = ("add_node", "expand", "prepare", "remove_node", "replace_node", "work")
 
@@ -179,7 +179,7 @@ def _execute(ctx: CommandContext, action: Action, settings: Settings, run: RunCo
         with run.keep_alive(interruptible=True):
             settings = action.read_settings(ctx)
 
-    result = _add_unrecovered_workloads(run, _collect_results(action.execute(run, settings)))
+    result = _add_losses(run, _collect_results(action.execute(run, settings)))
 
     cluster: ClusterChangeData = {"before": result.cluster_before, "after": None}
     if result.is_unchanged:
@@ -208,17 +208,19 @@ def _execute(ctx: CommandContext, action: Action, settings: Settings, run: RunCo
     return data
 
 
-def _add_unrecovered_workloads(run: RunContext, result: OperationResult) -> OperationResult:
+def _add_losses(run: RunContext, result: OperationResult) -> OperationResult:
     """Check the evicted workloads last, because a later operation may have made room for them."""
+    entries = []
     try:
-        entries = find_unrecovered_workloads(run)
+        with run.keep_alive():
+            entries = run.workloads.list_unrecovered(run.cluster.kube, run.base_clock)
     except Exception as error:
-        entries = []
         result = result.with_notes(describe_failure("the check of the evicted workloads", error))
-    # A long list of notes is cut off at its end.
-    notes = (*map(describe_workload, entries), *result.report.notes)
-    result = replace(result, report=replace(result.report, notes=notes))
-    return result.with_details({"unrecovered_workloads": entries})
+    for entry in entries:
+        owner = Owner(entry["namespace"], entry["api_version"], entry["kind"], entry["name"])
+        result = result.with_notes(describe_shortage(owner, entry["reason"]))
+    accepted = [loss.as_dict() for loss in run.workloads.accepted.values()]
+    return result.with_details({"accepted_losses": accepted, "unrecovered_workloads": entries})
 
 
 def _collect_results(operations: Iterator[OperationResult]) -> OperationResult:

@@ -12,7 +12,7 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.snapshots.backup import SnapshotReport
 from metalk8s_expand.cluster.workloads.dns import DnsGuard
-from metalk8s_expand.cluster.workloads.recovery import RecoveryWatch
+from metalk8s_expand.cluster.workloads.recovery import WorkloadWatch
 from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.child_process import forbid_forks
 from metalk8s_expand.platform.clock import Clock, TickingClock
@@ -60,7 +60,7 @@ class RunContext:
     # Raises LockedError if an operation that does not take our lock, such as an upgrade, has begun.
     ensure_alone: Callable[[], None] = lambda: None
     # What all drains of the run share, whichever operation they belong to.
-    workloads: RecoveryWatch = field(default_factory=RecoveryWatch)
+    workloads: WorkloadWatch = field(default_factory=WorkloadWatch)
     dns: DnsGuard = field(default_factory=DnsGuard)
 
     def ensure_step_can_start(self, step: str) -> None:

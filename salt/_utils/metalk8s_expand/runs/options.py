@@ -9,6 +9,7 @@ Parsing and suggested commands both follow the declaration. A field is one of th
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import MISSING, Field, dataclass, field, fields
@@ -17,13 +18,16 @@ from itertools import chain
 from typing import Any, TypeVar
 
 from metalk8s_expand.cluster.config.arguments import parse_all, parse_seconds, validate_flags
+from metalk8s_expand.cluster.config.selection import split_names
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
+from metalk8s_expand.platform.problems import to_problem
 
 T = TypeVar("T")
 # Receives an argument's name and value. Returns the parsed value, or raises SettingsError.
 OptionParser = Callable[[str, Any], object]
 
+DRAIN_TIMEOUT_S = 600.0
 # A full digest has 64 characters. A shorter prefix than this could easily match another plan.
 MIN_DIGEST_LENGTH = 8
 _DIGEST_PATTERN = re.compile(rf"[0-9a-f]{{{MIN_DIGEST_LENGTH},64}}")
@@ -47,6 +51,25 @@ def parse_digest(name: str, value: object) -> str:
             problems=[InvalidField(name, value, "is not the digest of a plan", hint)],
         )
     return digest
+
+
+def parse_timeout(name: str, value: object) -> float:
+    if isinstance(value, bool) or not isinstance(value, (int, float)) or not 0 < value < math.inf:
+        problem = to_problem(f"{name} is {value!r}: use a number of seconds greater than 0")
+        raise SettingsError(INVALID_ARGUMENTS_MESSAGE, code="invalid-argument", problems=[problem])
+    return float(value)
+
+
+def parse_losses(name: str, value: object) -> str:
+    """Return the patterns of ``accept_loss``, separated by commas."""
+    syntax = "namespaces, globs or the names that a refusal prints, separated by commas"
+    problems: list[InvalidField] = []
+    if isinstance(value, bool):
+        problems.append(InvalidField(name, value, "is not a flag", f"write {syntax}"))
+    patterns = () if problems else split_names(name, value, syntax, problems) or ()
+    if problems:
+        raise SettingsError(INVALID_ARGUMENTS_MESSAGE, code="invalid-argument", problems=problems)
+    return ",".join(patterns)
 
 
 @dataclass(frozen=True)

@@ -16,6 +16,7 @@ class ReportDetails(TypedDict, total=False):
     """The keys of a report that not every kind of operation has. See ``LoadedReport``."""
 
     follow_up: list[FollowUpData]
+    accepted_losses: Sequence[Mapping[str, object]]
     unrecovered_workloads: Sequence[Mapping[str, object]]
     # Those of an expansion.
     untested: list[str]

@@ -88,8 +88,8 @@ class Selection:
 def parse_selection(nodes: object = None, profiles: object = None) -> Selection:
     """Parse the ``nodes`` and ``profiles`` arguments. Raises SettingsError if either is invalid."""
     problems: list[InvalidField] = []
-    node_names = _parse_names(NODES, nodes, _NODES_SYNTAX, problems)
-    profile_names = _parse_names(PROFILES, profiles, _PROFILES_SYNTAX, problems)
+    node_names = split_names(NODES, nodes, _NODES_SYNTAX, problems)
+    profile_names = split_names(PROFILES, profiles, _PROFILES_SYNTAX, problems)
     if problems:
         raise SettingsError(INVALID_ARGUMENTS_MESSAGE, code="invalid-argument", problems=problems)
     if profile_names:
@@ -101,7 +101,7 @@ def parse_selection(nodes: object = None, profiles: object = None) -> Selection:
 def select_single_node(node: object, key: str = NODE) -> Selection:
     """Parse the argument ``key``. Raises SettingsError unless it is exactly one literal name."""
     problems: list[InvalidField] = []
-    names = _parse_names(key, [node], "the name of one node", problems) or ()
+    names = split_names(key, [node], "the name of one node", problems) or ()
     if not problems and (len(names) != 1 or is_glob(names[0])):
         hint = "write the name of one node; expand takes several names, and globs"
         problems.append(InvalidField(key, node, "is not one name", hint))
@@ -119,7 +119,7 @@ def parse_node_names(node: object, limit: int) -> tuple[str, ...]:
     """Return the ``node`` argument as up to ``limit`` literal names, or raise SettingsError."""
     problems: list[InvalidField] = []
     syntax = "one name, or several as a list or comma separated"
-    names = _parse_names(NODE, [None] if node is None else node, syntax, problems) or ()
+    names = split_names(NODE, [None] if node is None else node, syntax, problems) or ()
     for glob in filter(is_glob, names):
         problems.append(InvalidField(NODE, glob, "is a glob", f"write {syntax}"))
     if len(names) > limit:
@@ -135,7 +135,7 @@ def is_glob(text: str) -> bool:
     return any(character in text for character in "*?[")
 
 
-def _parse_names(
+def split_names(
     key: str, argument: object, syntax: str, problems: list[InvalidField]
 ) -> tuple[str, ...] | None:
     """Split a string or a list of strings into unique names. Append mistakes to ``problems``.

@@ -1,19 +1,18 @@
-"""Decide which Pods a drain evicts, and which of them need the operator's consent first.
+"""Decide which Pods a drain evicts, and which workloads they belong to.
 
 The rules are those of ``kubectl drain``. Static Pods stop with their host, and a DaemonSet would
-recreate its Pod, so a drain ignores both. The eviction of a Pod that has no controller, or that
-keeps data on the Node's disk, loses the Pod or its data permanently.
+recreate its Pod, so a drain ignores both.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable
+from typing import NamedTuple
 
 from metalk8s_expand.cluster.nodes.cordon import CORDON_TAINT
 from metalk8s_expand.cluster.nodes.termination import is_terminating
-from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_metadata
-from metalk8s_expand.platform.kubernetes.types import OwnerReference, PodObject, PodVolume
+from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_labels, get_metadata
+from metalk8s_expand.platform.kubernetes.types import OwnerReference, PodObject
 from metalk8s_expand.platform.sanitize import sanitize
 
 # A killed Pod test leaves its Pods in this namespace. They hold no data, so a drain may evict them.
@@ -24,36 +23,24 @@ Claim = tuple[str, str]
 
 MIRROR_ANNOTATION = "kubernetes.io/config.mirror"
 FINISHED_PHASES = ("Succeeded", "Failed")
+MAX_NAME_LENGTH = 253
 
 
-@dataclass(frozen=True)
-class AllowedLosses:
-    """The kinds of Pod and data loss that the operator accepts when removing a node.
+class Owner(NamedTuple):
+    """A workload. All ReplicaSets of a Deployment count as that Deployment."""
 
-    Each field is an argument of ``remove_node``.
-    """
-
-    # Evict Pods that have emptyDir volumes.
-    delete_emptydir_data: bool = False
-    # Evict Pods that no controller would recreate.
-    delete_bare_pods: bool = False
-    # Remove the node even though some PersistentVolumes are only available on it.
-    delete_local_volumes: bool = False
-    # Whether the operator agrees to remove the node even though it has Volumes of MetalK8s's
-    # storage operator.
-    volumes: bool = False
-
-
-@dataclass(frozen=True)
-class Obstacle:
-    """A loss that evicting a Pod would cause, and to which the operator has not consented."""
-
-    reason: str
-    # The argument of remove_node that gives the consent.
-    option: str
+    namespace: str
+    api_version: str
+    kind: str
+    name: str
 
     def __str__(self) -> str:
-        return f"{self.reason}: {self.option}=True"
+        return f"{self.kind} {self.namespace}/{self.name}"
+
+    @property
+    def is_custom(self) -> bool:
+        """Whether it is a custom resource. No built-in controller has a dot in its group."""
+        return "." in self.api_version
 
 
 def select_pods_to_evict(pods: Iterable[PodObject]) -> list[PodObject]:
@@ -86,44 +73,12 @@ def _is_active_daemon(pod: PodObject) -> bool:
     return _get_controller_kind(pod) == "DaemonSet" and not has_finished(pod)
 
 
-def find_obstacles(
-    pods: Iterable[PodObject], allowed: AllowedLosses, local_claims: Collection[Claim] = ()
-) -> list[Obstacle]:
-    """Return one entry for each loss that evicting ``pods`` would cause and ``allowed`` forbids.
-
-    The possible losses are a Pod without a controller, emptyDir data, and a volume on the node's
-    disks. ``local_claims`` are the PersistentVolumeClaims of such volumes. Pods that are already
-    terminating are skipped.
-    """
-    obstacles = []
-    for pod in select_pods_to_evict(pods):
-        if is_terminating(pod) or get_metadata(pod).get("namespace") == POD_TEST_NAMESPACE:
-            continue
-        pod_name = format_pod_name(pod)
-        is_active = not has_finished(pod)
-
-        if is_active and not _get_controller_kind(pod) and not allowed.delete_bare_pods:
-            reason = f"Pod {pod_name} has no controller that would create it again"
-            obstacles.append(Obstacle(reason, "delete_bare_pods"))
-
-        empty_dirs = _list_empty_dirs(pod)
-        if is_active and empty_dirs and not allowed.delete_emptydir_data:
-            reason = f"Pod {pod_name} has data in emptyDir {', '.join(empty_dirs)}"
-            obstacles.append(Obstacle(reason, "delete_emptydir_data"))
-
-        claims = [name for namespace, name in list_claims(pod) if (namespace, name) in local_claims]
-        if claims and not allowed.delete_local_volumes:
-            reason = f"Pod {pod_name} uses the claim {', '.join(claims)} on a disk of this node"
-            obstacles.append(Obstacle(reason, "delete_local_volumes"))
-    return obstacles
-
-
 def list_claims(pod: PodObject) -> list[Claim]:
     """Return the PersistentVolumeClaims of a Pod, including those of ephemeral volumes."""
     metadata = get_metadata(pod)
     namespace = metadata.get("namespace", "")
     claims = []
-    for volume in _get_volumes(pod):
+    for volume in (pod.get("spec") or {}).get("volumes") or ():
         if volume.get("persistentVolumeClaim"):
             claim_name = volume["persistentVolumeClaim"].get("claimName", "")
             claims.append((namespace, claim_name))
@@ -145,13 +100,27 @@ def get_pod_identity(pod: PodObject) -> str:
     return get_metadata(pod).get("uid") or format_pod_name(pod)
 
 
-def describe_owner(pod: PodObject) -> str:
-    """Return the kind and name of the Pod's controller, or of the Pod if it has none."""
-    controller = find_controller(pod)
-    if controller is None:
-        return f"Pod {format_pod_name(pod)}"
-    namespace = get_metadata(pod)["namespace"]
-    return sanitize(f"{controller['kind']} {namespace}/{controller['name']}")
+def get_workload(pod: PodObject) -> Owner:
+    """Return the Pod's controller, or the Pod itself if it has none."""
+    namespace = pod["metadata"]["namespace"]
+    if not (controller := find_controller(pod)):
+        return Owner(namespace, "v1", "Pod", pod["metadata"]["name"])
+    api_version, kind, name = (
+        sanitize(controller.get(key, ""), MAX_NAME_LENGTH) for key in ("apiVersion", "kind", "name")
+    )
+    revision = f"-{get_labels(pod).get('pod-template-hash')}"
+    if kind == "ReplicaSet" and name.endswith(revision):
+        kind, name = "Deployment", name.removesuffix(revision)
+    return Owner(namespace, api_version, kind, name)
+
+
+def group_by_owner(pods: Iterable[PodObject]) -> dict[Owner, list[PodObject]]:
+    """Group those of the Pods that a controller should replace on another node."""
+    groups: dict[Owner, list[PodObject]] = {}
+    for pod in select_pods_to_evict(pods):
+        if not has_finished(pod) and find_controller(pod):
+            groups.setdefault(get_workload(pod), []).append(pod)
+    return groups
 
 
 def tolerates_cordon(pod: PodObject) -> bool:
@@ -181,14 +150,3 @@ def find_controller(pod: PodObject) -> OwnerReference | None:
         if owner.get("controller"):
             return owner
     return None
-
-
-def _list_empty_dirs(pod: PodObject) -> list[str]:
-    """Return the names of a Pod's emptyDir volumes."""
-    volumes = _get_volumes(pod)
-    return [volume.get("name", "") for volume in volumes if volume.get("emptyDir") is not None]
-
-
-def _get_volumes(pod: PodObject) -> Sequence[PodVolume]:
-    spec = pod.get("spec") or {}
-    return spec.get("volumes") or ()

@@ -7,56 +7,50 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Mapping, Sequence
 
-from metalk8s_expand.cluster.nodes.termination import is_terminating
+from metalk8s_expand.cluster.nodes.drain_rules import Owner, find_controller
 from metalk8s_expand.cluster.workloads import owners
-from metalk8s_expand.cluster.workloads.owners import Owner
 from metalk8s_expand.cluster.workloads.placement import sum_resources
-from metalk8s_expand.cluster.workloads.recovery_rules import REJECTED_CODE
 from metalk8s_expand.platform.clock import Clock
-from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.dry_run import find_rejection
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_labels, get_name
 from metalk8s_expand.platform.kubernetes.quantities import parse_resources
 from metalk8s_expand.platform.kubernetes.types import PodObject
-from metalk8s_expand.platform.problems import Problem, label_with_node
 
 QUOTA_MARKER = "exceeded quota"
 _QUOTA_AMOUNTS = re.compile(r"requested: (\S+), used: (\S+), limited: (\S+)")
 
 
-def predict_rejections(kube: Kube, pods: Iterable[PodObject], clock: Clock) -> list[Problem]:
-    """Return a warning for each node and workload that would get no new Pod."""
-    groups = owners.group_by_owner(pod for pod in pods if not is_terminating(pod))
+def predict_rejections(
+    kube: Kube, groups: Mapping[Owner, Sequence[PodObject]], clock: Clock
+) -> dict[Owner, str]:
+    """Return why each of these workloads would get no new Pod, if that is certain."""
 
-    def predict(owner: Owner) -> str | None:
-        obj = owners.read_owner(kube, owner)
-        if owner.kind == "Job" and obj and _exhausts_retries(obj, len(groups[owner])):
-            return f"{owner} will not come back, because the eviction exceeds its backoffLimit"
-        reason = try_replacement(kube, owner, obj, groups[owner][0])
+    def predict(owner: Owner) -> str:
+        reason = _try_replacement(kube, owner, groups[owner][0])
         if not reason or (QUOTA_MARKER in reason and _frees_enough(reason, groups[owner])):
-            return None
-        return f"{owner} will not come back, because the API rejects its new Pods: {reason}"
+            return ""
+        return f"the API rejects its new Pods: {reason}"
 
-    messages = owners.request_each(predict, groups, clock)
-    return [
-        label_with_node(REJECTED_CODE, node, message)
-        for owner, evicted in groups.items()
-        if (message := messages.get(owner))
-        for node in sorted({pod["spec"]["nodeName"] for pod in evicted})
-    ]
+    reasons = owners.request_each(predict, groups, clock)
+    return {owner: reason for owner, reason in reasons.items() if reason}
 
 
-def try_replacement(kube: Kube, owner: Owner, obj: JsonObject | None, pod: PodObject) -> str | None:
+def _try_replacement(kube: Kube, owner: Owner, pod: PodObject) -> str | None:
     """Return why the API rejects a new Pod of this owner: "" if it does not, None if unknown.
 
     The Pod is built from the owner's template. A running Pod has what admission once added to it.
     """
-    template = owners.get_template(obj)
     # The template of a custom resource need not be a complete Pod.
-    if owner.is_custom or not (spec := template.get("spec")):
+    if owner.is_custom:
+        return None
+    # In a rollout, a Pod is replaced by its own ReplicaSet, and not from the newest template.
+    controller = find_controller(pod) or {}
+    obj = owners.read_owner(kube, owner._replace(kind=controller["kind"], name=controller["name"]))
+    template = owners.get_template(obj)
+    if not (spec := template.get("spec")):
         return None
     # A StatefulSet adds a volume for each of its claim templates.
     claims = set(map(get_name, owners.get_spec(obj).get("volumeClaimTemplates") or ()))
@@ -70,14 +64,6 @@ def try_replacement(kube: Kube, owner: Owner, obj: JsonObject | None, pod: PodOb
     }
     body = {"metadata": metadata, "spec": {**spec, "volumes": volumes}}
     return find_rejection(kube, "POST", f"/api/v1/namespaces/{owner.namespace}/pods", body)
-
-
-def _exhausts_retries(job: JsonObject, count: int) -> bool:
-    """Return whether a Job fails for good. Without a policy, an evicted Pod counts as failed."""
-    spec = owners.get_spec(job)
-    if "podFailurePolicy" in spec or "backoffLimit" not in spec:
-        return False
-    return bool((job.get("status") or {}).get("failed", 0) + count > spec["backoffLimit"])
 
 
 def _frees_enough(message: str, evicted: Sequence[PodObject]) -> bool:

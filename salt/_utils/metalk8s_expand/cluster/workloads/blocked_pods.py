@@ -45,6 +45,8 @@ class Cause(StrEnum):
     FINALIZER = "finalizer"
     GRACE_PERIOD = "grace-period"
     NOT_TERMINATED = "not-terminated"
+    JOB = "job-running"
+    REPLICA = "replica-not-ready"
 
 
 class BlockedPodData(TypedDict):
@@ -147,7 +149,7 @@ def explain_budget(
                 f" --type=merge --patch='{patch}'"
             ),
         )
-        return replace(blocked, detail=f"{blocked.detail}. {explain_pod(pod).reason}", hint=hint)
+        return replace(blocked, detail=f"{blocked.detail}. {explain_pod(pod)}", hint=hint)
     for replica in replicas:
         is_other = format_pod_name(replica) != blocked.pod
         is_active = not has_finished(replica) and not is_terminating(replica)
@@ -156,7 +158,7 @@ def explain_budget(
                 "wait for that replica or repair it, or relax the budget; on the bootstrap node: ",
                 _build_command("get", replica, "--output=yaml"),
             )
-            detail = f"{blocked.detail}. Its replica, {explain_pod(replica).reason}"
+            detail = f"{blocked.detail}. Its replica, {explain_pod(replica)}"
             return replace(blocked, detail=detail, hint=hint)
     return blocked
 

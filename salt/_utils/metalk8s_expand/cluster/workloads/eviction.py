@@ -6,7 +6,11 @@ import logging
 from collections.abc import Callable, Sequence
 from concurrent import futures
 from dataclasses import dataclass
+from functools import cache, partial
 
+from metalk8s_expand.cluster.nodes.drain_rules import get_pod_identity, get_workload
+from metalk8s_expand.cluster.workloads import blocked_pods, owners
+from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod, Cause
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube
@@ -124,3 +128,32 @@ class Evictions:
     def join(self) -> None:
         """After ``close``, wait until the requests that were sent have completed or timed out."""
         self._pool.shutdown()
+
+
+def explain_rejections(
+    kube: Kube, results: Sequence[tuple[PodObject, EvictionResult]]
+) -> dict[str, BlockedPod]:
+    """Explain each failed eviction, by the Pod's UID."""
+    list_replicas = cache(partial(_list_replicas, kube))
+    rejections = {}
+    for pod, result in results:
+        if not result.failed:
+            continue
+        blocked = blocked_pods.explain_rejection(pod, result.status, result.message)
+        if blocked.cause is Cause.DISRUPTION_BUDGET:
+            replicas = list_replicas(
+                pod["metadata"]["namespace"], blocked_pods.select_replicas(pod)
+            )
+            own = [each for each in replicas if get_workload(each) == get_workload(pod)]
+            blocked = blocked_pods.explain_budget(blocked, pod, own)
+        rejections[get_pod_identity(pod)] = blocked
+    return rejections
+
+
+def _list_replicas(kube: Kube, namespace: str, selector: str) -> list[PodObject]:
+    """Return the selected Pods. They only add detail, so an error yields none."""
+    try:
+        return owners.list_pods(kube, namespace, selector)
+    except UnreachableError as error:
+        log.debug("cannot list the replicas of a Pod: %s", error.message)
+        return []

@@ -6,16 +6,15 @@ import logging
 import re
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from concurrent import futures
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, TypeVar, cast
 
-from metalk8s_expand.cluster.nodes import drain_rules
+from metalk8s_expand.cluster.nodes.drain_rules import Owner
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube, read_if_allowed
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_metadata
 from metalk8s_expand.platform.kubernetes.types import PodObject
-from metalk8s_expand.platform.sanitize import sanitize
 
 log = logging.getLogger(__name__)
 
@@ -26,46 +25,7 @@ MAX_PARALLEL_REQUESTS = 8
 # After this many failed or slow requests, the others are skipped: a check must not delay a run.
 MAX_SETBACKS = 8
 SLOW_REQUEST_S = 2.0
-MAX_NAME_LENGTH = 253
 _PATH_SEGMENT = re.compile(r"[A-Za-z0-9][A-Za-z0-9.:_-]{0,252}")
-
-
-class Owner(NamedTuple):
-    """The controller of a Pod. All ReplicaSets of a Deployment count as that Deployment."""
-
-    namespace: str
-    api_version: str
-    kind: str
-    name: str
-
-    def __str__(self) -> str:
-        return f"{self.kind} {self.namespace}/{self.name}"
-
-    @property
-    def is_custom(self) -> bool:
-        """Whether it is a custom resource. No built-in controller has a dot in its group."""
-        return "." in self.api_version
-
-
-def find_owner(pod: PodObject) -> Owner | None:
-    if not (controller := drain_rules.find_controller(pod)):
-        return None
-    api_version, kind, name = (
-        sanitize(controller.get(key, ""), MAX_NAME_LENGTH) for key in ("apiVersion", "kind", "name")
-    )
-    revision = f"-{get_labels(pod).get('pod-template-hash')}"
-    if kind == "ReplicaSet" and name.endswith(revision):
-        kind, name = "Deployment", name.removesuffix(revision)
-    return Owner(pod["metadata"]["namespace"], api_version, kind, name)
-
-
-def group_by_owner(pods: Iterable[PodObject]) -> dict[Owner, list[PodObject]]:
-    """Group those of the Pods that a controller should replace on another node."""
-    groups: dict[Owner, list[PodObject]] = {}
-    for pod in drain_rules.select_pods_to_evict(pods):
-        if not drain_rules.has_finished(pod) and (owner := find_owner(pod)):
-            groups.setdefault(owner, []).append(pod)
-    return groups
 
 
 def read_owner(kube: Kube, owner: Owner) -> JsonObject | None:

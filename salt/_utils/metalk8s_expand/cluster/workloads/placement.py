@@ -1,23 +1,21 @@
 """Predict which Pods of the departing nodes no remaining node can take.
 
-This is an estimate. It ignores Pod affinity, topology spread, host ports and preemption.
+This is an estimate. It ignores Pod affinity, topology spread and host ports.
 """
 
 from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Literal, TypedDict
+from collections.abc import Callable, Iterable, Sequence
+from typing import Literal, NamedTuple, TypedDict
 
 from metalk8s_expand.cluster.nodes import drain_rules, health, selectors
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned
 from metalk8s_expand.cluster.nodes.termination import is_terminating
-from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.kubernetes import quantities
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_metadata, get_name
 from metalk8s_expand.platform.kubernetes.types import Container, NodeObject, PodObject, PodSpec
-from metalk8s_expand.platform.problems import Problem
 
 # The Pods of only this many Nodes are read for each departing node, so that the cost does not grow
 # with the cluster. Any further Node is assumed to be empty.
@@ -25,12 +23,11 @@ MAX_NODES_TO_READ = 30
 
 _Kind = Literal["requests", "limits"]
 
-UNSCHEDULABLE_CODE = "pods-unschedulable"
 CAUSES = {
-    "node-selector": "none matches their node selector or node affinity",
+    "node-selector": "no other node matches its node selector or node affinity",
     "taints": "the matching nodes are tainted, cordoned or not Ready",
-    "anti-affinity": "their anti-affinity excludes the matching nodes",
-    "resources": "the matching nodes have no room for their requests",
+    "anti-affinity": "its anti-affinity excludes the matching nodes",
+    "resources": "the matching nodes have no room for its requests",
 }
 
 
@@ -42,12 +39,18 @@ class UnschedulablePod(TypedDict):
     cause: str
 
 
-def find_unschedulable(
+class Placement(NamedTuple):
+    unschedulable: list[UnschedulablePod]
+    # Each Pod that the scheduler would preempt, with the evicted Pod that sets this off.
+    victims: list[tuple[PodObject, PodObject]]
+
+
+def predict_placement(
     pods: Sequence[PodObject],
     other_nodes: Sequence[NodeObject],
     list_pods: Callable[[str], Iterable[PodObject]],
-) -> tuple[UnschedulablePod, ...]:
-    """Assign each Pod to the first Node that fits, and return the Pods that are left over.
+) -> Placement:
+    """Assign each Pod to the first Node that fits, or else in the place of less important Pods.
 
     ``list_pods`` returns the Pods on the Node with a given name.
     """
@@ -61,39 +64,52 @@ def find_unschedulable(
             loads[name] = _NodeLoad(node, list_pods(name) if may_read else ())
         return loads[name]
 
-    def place(pod: PodObject, nodes: Sequence[NodeObject]) -> str | None:
-        if not nodes:
-            matches = (selectors.selects_node(pod.get("spec") or {}, node) for node in other_nodes)
-            return "taints" if any(matches) else "node-selector"
-        requests = sum_resources(pod)
-        for load in map(read_load, nodes):
-            if load.has_room_for(requests) and not load.repels(pod):
-                load.add(pod)
-                return None
-        is_repelled = all(read_load(node).repels(pod) for node in nodes)
-        return "anti-affinity" if is_repelled else "resources"
-
-    choices = _list_choices(filter(drain_rules.will_be_replaced, pods), other_nodes)
-    # Pods with few choices go first, so that other Pods do not take their room.
-    choices.sort(key=lambda choice: len(choice[1]))
-    return tuple(
-        UnschedulablePod(pod=drain_rules.format_pod_name(pod), cause=cause)
-        for pod, nodes in choices
-        if (cause := place(pod, nodes))
-    )
+    result = Placement([], [])
+    origins = {drain_rules.format_pod_name(pod): pod for pod in pods}
+    waiting = list(pods)
+    while choices := _list_choices(filter(drain_rules.will_be_replaced, waiting), other_nodes):
+        waiting = []
+        # Pods with few choices go first, so that their peers do not take their room.
+        choices.sort(key=lambda choice: (-_get_priority(choice[0]), len(choice[1])))
+        for pod, nodes in choices:
+            name = drain_rules.format_pod_name(pod)
+            victims = _place(pod, map(read_load, nodes))
+            if victims is None:
+                cause = _explain(pod, list(map(read_load, nodes)), other_nodes)
+                result.unschedulable.append({"pod": name, "cause": cause})
+            for victim in victims or ():
+                waiting.append(victim)
+                origin = origins.setdefault(drain_rules.format_pod_name(victim), origins[name])
+                result.victims.append((victim, origin))
+    return result
 
 
-def describe_unschedulable(entries: Sequence[UnschedulablePod]) -> Iterator[Problem]:
-    """Yield one warning for each cause."""
-    for cause, explanation in CAUSES.items():
-        pods = [entry["pod"] for entry in entries if entry["cause"] == cause]
-        if pods:
-            yield Problem(
-                UNSCHEDULABLE_CODE,
-                f"no other node can take these Pods, because {explanation}:"
-                f" {format_first_names(pods)}. They stay Pending until a suitable node joins, or"
-                " you change their workloads",
-            )
+def _place(pod: PodObject, loads: Iterable[_NodeLoad]) -> list[PodObject] | None:
+    """Return the Pods that give way to this one, or None if no Node takes it."""
+    requests = sum_resources(pod)
+    full = []
+    for load in loads:
+        if load.has_room_for(requests) and not load.repels(pod):
+            load.add(pod)
+            return []
+        full.append(load)
+    options = [(victims, load) for load in full if (victims := load.find_victims(pod))]
+    if not options or (pod.get("spec") or {}).get("preemptionPolicy") == "Never":
+        return None
+    victims, load = min(options, key=lambda each: (_get_priority(each[0][0]), len(each[0])))
+    load.replace(victims, pod)
+    return victims
+
+
+def _explain(pod: PodObject, admitting: Sequence[_NodeLoad], nodes: Sequence[NodeObject]) -> str:
+    if not admitting:
+        matches = (selectors.selects_node(pod.get("spec") or {}, node) for node in nodes)
+        return "taints" if any(matches) else "node-selector"
+    return "anti-affinity" if all(load.repels(pod) for load in admitting) else "resources"
+
+
+def _get_priority(pod: PodObject) -> int:
+    return (pod.get("spec") or {}).get("priority", 0)
 
 
 def _list_choices(
@@ -135,6 +151,32 @@ class _NodeLoad:
     def add(self, pod: PodObject) -> None:
         self._pods.append(pod)
         self._free -= sum_resources(pod)
+
+    def replace(self, victims: Sequence[PodObject], pod: PodObject) -> None:
+        for victim in victims:
+            self._pods.remove(victim)
+            self._free += sum_resources(victim)
+        self.add(pod)
+
+    def find_victims(self, pod: PodObject) -> list[PodObject]:
+        """Return the Pods that the scheduler would preempt here, the most important one first.
+
+        It takes all Pods of a lower priority away, and puts back those that still fit.
+        """
+        lower = [each for each in self._pods if _get_priority(each) < _get_priority(pod)]
+        if not lower:
+            return []
+        trial = _NodeLoad(self._node, [each for each in self._pods if each not in lower])
+        if not trial.has_room_for(sum_resources(pod)) or trial.repels(pod):
+            return []
+        trial.add(pod)
+        victims = []
+        for each in sorted(lower, key=_get_priority, reverse=True):
+            if trial.has_room_for(sum_resources(each)) and not trial.repels(each):
+                trial.add(each)
+            else:
+                victims.append(each)
+        return victims
 
     def has_room_for(self, requests: Counter[str]) -> bool:
         return not self._is_capacity_known or requests <= self._free

@@ -1,159 +1,226 @@
-"""Observe the workloads whose Pods a run evicts, before and after their eviction."""
+"""Observe the workloads that a run disturbs, before and after the eviction of their Pods."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from metalk8s_expand.cluster.nodes.drain_rules import format_pod_name, get_pod_identity
+from metalk8s_expand.cluster.nodes import drain_rules
+from metalk8s_expand.cluster.nodes.drain_rules import Owner, get_pod_identity, get_workload
 from metalk8s_expand.cluster.nodes.termination import is_terminating
-from metalk8s_expand.cluster.workloads import admission, owners, recovery_rules
-from metalk8s_expand.cluster.workloads.owners import Owner
-from metalk8s_expand.cluster.workloads.recovery_rules import Baseline, UnrecoveredWorkloadData
-from metalk8s_expand.cluster.workloads.replicas import Delay, State
+from metalk8s_expand.cluster.workloads import owners, recovery_rules
+from metalk8s_expand.cluster.workloads.losses import Loss, LossKey, format_scope
+from metalk8s_expand.cluster.workloads.recovery_rules import Baseline, Disturbance, is_working
+from metalk8s_expand.cluster.workloads.replicas import is_up
 from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.events import read_latest_events
+from metalk8s_expand.platform.kubernetes.events import read_latest_events, read_time
+from metalk8s_expand.platform.kubernetes.metadata import parse_timestamp
 from metalk8s_expand.platform.kubernetes.types import PodObject
 
+# The API server cuts a ``generateName`` to this length, before it appends five characters.
+MAX_PREFIX_LENGTH = 58
 
-@dataclass(frozen=True)
-class _Watched:
-    selector: str
-    baseline: Baseline
-    # One of the evicted Pods, unless an earlier run has evicted them.
-    sample: PodObject | None
-    # The node of each Pod to evict, by UID.
-    evicted: dict[str, str] = field(default_factory=dict)
+PodFilter = Callable[[PodObject], bool]
 
 
-class RecoveryWatch:
-    """The workloads of one run. A request that fails never raises an error here."""
+@dataclass
+class WorkloadWatch:
+    """What all drains of a run have disturbed, and what the operator has given up."""
 
-    def __init__(self) -> None:
-        self._watched: dict[Owner, _Watched] = {}
-        # The nodes that are being removed. A Pod that returns to one of them has not recovered.
-        self.departing: set[str] = set()
+    # By node.
+    disturbances: dict[str, Disturbance] = field(default_factory=dict)
+    # The nodes whose workloads have not been seen to recover since their last eviction.
+    recovering: set[str] = field(default_factory=set)
+    # The workloads for which a drain has waited in vain.
+    stalled: set[Owner] = field(default_factory=set)
+    evictions: Counter[Owner] = field(default_factory=Counter)
+    accepted: dict[LossKey, Loss] = field(default_factory=dict)
+    _given_up: set[str] = field(default_factory=set)
 
-    def __bool__(self) -> bool:
-        return bool(self._watched)
+    def accept(self, losses: Iterable[Loss]) -> None:
+        """Record losses for the report. No drain waits for the workloads that they end."""
+        for loss in losses:
+            self.accepted.setdefault(loss.key, loss)
+            if loss.ends_workload:
+                self._given_up.add(loss.scope)
 
-    def add(self, kube: Kube, pods: Iterable[PodObject], clock: Clock) -> None:
-        """Record the state of the workloads of these Pods, which are about to be evicted."""
-        groups = owners.group_by_owner(pods)
-        new = [owner for owner in groups if owner not in self._watched]
-        objects = owners.request_each(partial(owners.read_owner, kube), new, clock)
-        selectors = {
-            owner: owners.build_selector(objects.get(owner), groups[owner][0])
-            for owner in new
-            if objects.get(owner, {}) is not None
-        }
-        replicas = _list_replicas(kube, selectors, clock)
-        for owner, selector in selectors.items():
-            baseline = recovery_rules.build_baseline(groups[owner], replicas.get(owner))
-            self._watched[owner] = _Watched(selector, baseline, groups[owner][0])
-        for owner in groups.keys() & self._watched.keys():
-            for pod in groups[owner]:
-                self._watched[owner].evicted[get_pod_identity(pod)] = pod["spec"]["nodeName"]
+    def is_given_up(self, workload: Owner) -> bool:
+        return format_scope(workload) in self._given_up
 
-    def resume(self, kube: Kube, entries: Iterable[UnrecoveredWorkloadData], clock: Clock) -> None:
-        """Watch the workloads that an earlier run has reported, until they have all replicas."""
-        nodes = {
-            Owner(each["namespace"], each["api_version"], each["kind"], each["name"]): each["nodes"]
-            for each in entries
-        }
-        objects = owners.request_each(partial(owners.read_owner, kube), nodes, clock)
-        for owner, names in nodes.items():
-            obj = None if owner.is_custom else objects.get(owner)
-            selector = owners.build_selector(obj, owners.get_template(obj))
-            baseline = recovery_rules.build_baseline((), None)
-            # The UIDs of those Pods are unknown, so the names of their nodes stand in for them.
-            self._watched[owner] = _Watched(
-                selector, baseline, None, {name: name for name in names}
-            )
-
-    def find_unrecovered(
-        self, kube: Kube, clock: Clock, pods: Iterable[PodObject] | None = None
-    ) -> list[UnrecoveredWorkloadData]:
-        """Look once at the workloads of these Pods, or at all."""
-        selected = self._watched if pods is None else owners.group_by_owner(pods)
-        selectors = {
-            each: self._watched[each].selector for each in selected if each in self._watched
-        }
-        replicas = _list_replicas(kube, selectors, clock)
-        # An owner can only want fewer Pods than were counted, so most need not be read.
-        doubtful = [
-            owner
-            for owner in replicas
-            if self._watched[owner].baseline.ready is None
-            or self._is_short(owner, {}, replicas[owner])
-        ]
-        objects = owners.request_each(partial(owners.read_owner, kube), doubtful, clock)
-        short = {
-            owner: obj
-            for owner in doubtful
-            if (obj := objects.get(owner, {})) is not None
-            if self._is_short(owner, obj, replicas[owner])
-        }
-        namespaces = [owner.namespace for owner in short]
-        warnings = owners.request_each(partial(_read_warnings, kube, clock), namespaces, clock)
-
-        def explain(owner: Owner) -> Delay:
-            events = warnings.get(owner.namespace, {})
-            return self._explain(kube, owner, short[owner], replicas[owner], events)
-
-        delays = owners.request_each(explain, short, clock)
-        unknown = Delay(State.UNKNOWN, "the API did not respond")
-        return [
-            self._build_entry(owner, delays.get(owner, unknown))
-            for owner in selectors
-            if owner in short or owner not in replicas
-        ]
-
-    def _is_short(self, owner: Owner, obj: JsonObject, pods: Sequence[PodObject]) -> bool:
-        watched = self._watched[owner]
-        # A drain that fails leaves some Pods in place.
-        staying = {get_pod_identity(pod) for pod in pods if not is_terminating(pod)}
-        left = watched.evicted.keys() - staying
-        counted = [pod for pod in pods if not self._has_returned(watched, pod)]
-        return recovery_rules.count_missing(watched.baseline, left, counted, obj) > 0
-
-    def _has_returned(self, watched: _Watched, pod: PodObject) -> bool:
-        is_new = watched.sample is not None and get_pod_identity(pod) not in watched.baseline.known
-        return is_new and pod["spec"].get("nodeName") in self.departing
-
-    def _explain(
+    def add_baselines(
         self,
         kube: Kube,
-        owner: Owner,
-        obj: JsonObject,
+        node: str,
+        disturbance: Disturbance,
         pods: Sequence[PodObject],
-        warnings: Mapping[str, JsonObject],
-    ) -> Delay:
-        watched = self._watched[owner]
-        for pod in pods:
-            if self._has_returned(watched, pod) and not is_terminating(pod):
-                reason = f"Pod {format_pod_name(pod)} has returned to the departing node"
-                return Delay(State.UNSCHEDULABLE, reason)
-        delay = recovery_rules.explain_shortage(watched.baseline, pods, obj, warnings)
-        # The evicted Pod may have used the quota up, and its controller retries with a backoff.
-        sample = watched.sample if admission.QUOTA_MARKER in delay.reason else None
-        if sample and admission.try_replacement(kube, owner, obj, sample) == "":
-            return Delay(State.STARTING, "its quota has room again, and its controller retries")
-        return delay
+        clock: Clock,
+        is_dead: bool = False,
+    ) -> None:
+        """Count the working Pods of these Pods' workloads, before any of them is evicted.
 
-    def _build_entry(self, owner: Owner, delay: Delay) -> UnrecoveredWorkloadData:
-        return {
-            "api_version": owner.api_version,
-            "kind": owner.kind,
-            "namespace": owner.namespace,
-            "name": owner.name,
-            "nodes": sorted(set(self._watched[owner].evicted.values())),
-            "state": delay.state.value,
-            "reason": delay.reason,
+        A count is never lowered. Raises UnreachableError if a workload has none at all.
+        """
+        recorded = self.disturbances.setdefault(node, disturbance).workloads
+        groups = {
+            owner: group
+            for owner, group in drain_rules.group_by_owner(pods).items()
+            if is_dead or any(map(is_up, group))
         }
+        # A slow API server only gets the first requests.
+        ordered = sorted(groups, key=recorded.__contains__)
+        objects = owners.request_each(partial(owners.read_owner, kube), ordered, clock)
+        selectors = {
+            owner: owners.build_selector(obj, groups[owner][0])
+            for owner in ordered
+            if (obj := objects.get(owner)) is not None
+        }
+        leaving = set(map(get_pod_identity, pods))
+        for owner, replicas in _list_replicas(kube, selectors, clock).items():
+            count = sum(is_working(pod) for pod in replicas if get_pod_identity(pod) not in leaving)
+            count += sum(is_dead or is_up(pod) for pod in groups[owner])
+            # It may be short at the moment, because another node is being drained.
+            others = [self.disturbances[each].workloads.get(owner) for each in self.recovering]
+            others.append(recorded.get(owner))
+            count = max([count, *(each.working for each in others if each and each.is_awaited)])
+            is_awaited = not (is_dead or self.is_given_up(owner))
+            recorded[owner] = Baseline(selectors[owner], count, is_awaited)
+        if recorded:
+            self.recovering.add(node)
+        for owner in groups:
+            if owner not in recorded and objects.get(owner, {}) is not None:
+                raise UnreachableError(f"cannot count the Ready Pods of {owner}")
+
+    def list_unrecovered(
+        self, kube: Kube, clock: Clock
+    ) -> list[recovery_rules.UnrecoveredWorkloadData]:
+        """Look once more at every workload, including those that were given up."""
+        if unchecked := [self.disturbances[node] for node in self.recovering]:
+            events = list_preemptions(kube, clock)
+            for disturbance in unchecked:
+                add_victims(kube, disturbance, events)
+        baselines: dict[Owner, Baseline] = {}
+        nodes: dict[Owner, list[str]] = {}
+        for node, disturbance in self.disturbances.items():
+            for owner, baseline in disturbance.workloads.items():
+                baselines[owner] = max(baseline, baselines.get(owner, baseline), key=_get_count)
+                nodes.setdefault(owner, []).append(node)
+        return [
+            {
+                "api_version": owner.api_version,
+                "kind": owner.kind,
+                "namespace": owner.namespace,
+                "name": owner.name,
+                "nodes": sorted(nodes[owner]),
+                "reason": reason,
+            }
+            for owner, reason in find_shortages(kube, baselines, clock, reads_events=True).items()
+        ]
+
+
+def _get_count(baseline: Baseline) -> int:
+    return baseline.working
+
+
+def find_shortages(
+    kube: Kube,
+    baselines: Mapping[Owner, Baseline],
+    clock: Clock,
+    is_leaving: PodFilter = lambda pod: False,
+    reads_events: bool = False,
+) -> dict[Owner, str]:
+    """Return why each workload has not been seen to recover. A Pod that is leaving does not count.
+
+    Events often have the best reason, but are too costly to poll.
+    """
+    replicas = _list_replicas(kube, {each: baselines[each].selector for each in baselines}, clock)
+    staying = {each: [pod for pod in replicas[each] if not is_leaving(pod)] for each in replicas}
+
+    def is_short(owner: Owner, obj: JsonObject | None) -> bool:
+        return obj is not None and recovery_rules.is_short(baselines[owner], staying[owner], obj)
+
+    # An owner can only want fewer Pods than were counted, so most need not be read.
+    doubtful = [owner for owner in replicas if is_short(owner, {})]
+    controllers = [owner for owner in doubtful if owner.kind != "Pod"]
+    objects = owners.request_each(partial(owners.read_owner, kube), controllers, clock)
+    short = [owner for owner in doubtful if is_short(owner, objects.get(owner, {}))]
+    namespaces = [owner.namespace for owner in short if reads_events]
+    warnings = owners.request_each(partial(_read_warnings, kube, clock), namespaces, clock)
+
+    def explain(owner: Owner) -> str:
+        for pod in replicas[owner]:
+            if is_leaving(pod) and not is_terminating(pod):
+                return f"Pod {drain_rules.format_pod_name(pod)} is on {pod['spec']['nodeName']}"
+        events = warnings.get(owner.namespace, {})
+        return recovery_rules.explain_shortage(replicas[owner], objects.get(owner) or {}, events)
+
+    unknown = {owner: "the API did not respond" for owner in baselines if owner not in replicas}
+    return {owner: explain(owner) for owner in short} | unknown
+
+
+def list_preemptions(kube: Kube, clock: Clock) -> list[JsonObject]:
+    """A victim is gone within moments, so only the scheduler's event shows it."""
+    return read_latest_events(kube, "", "reason=Preempted", clock.now())
+
+
+def add_victims(
+    kube: Kube, disturbance: Disturbance, events: Sequence[JsonObject]
+) -> dict[Owner, Baseline]:
+    """Add and return the workloads whose Pods the scheduler has preempted for disturbed ones."""
+    events = [event for event in events if read_time(event) > disturbance.checked_until]
+    victims: dict[Owner, Baseline] = {}
+    for event in events:
+        preemptor = _find_relative(kube, event.get("related") or {})
+        if not preemptor or get_workload(preemptor) not in {*disturbance.workloads, *victims}:
+            continue
+        reference = event["involvedObject"]
+        sample = _find_relative(kube, reference) or {"metadata": reference}
+        owner = get_workload(sample)
+        if owner in disturbance.workloads:
+            victims[owner] = disturbance.workloads[owner]
+            continue
+        before = victims.get(owner) or _count_survivors(kube, sample, read_time(event))
+        victims[owner] = before._replace(working=before.working + 1)
+    disturbance.workloads |= victims
+    disturbance.checked_until = max([disturbance.checked_until, *map(read_time, events)])
+    return victims
+
+
+def _find_relative(kube: Kube, reference: JsonObject) -> PodObject | None:
+    """Return the Pod of an event, or else one whose name was generated from the same prefix."""
+    namespace, name = reference.get("namespace"), reference.get("name")
+    if not namespace or not name:
+        return None
+    if pod := kube.pod(namespace, name):
+        return pod
+    # A StatefulSet appends an ordinal instead of five characters.
+    prefixes = {name[:-5], name.rstrip("0123456789")} - {""}
+    return next(
+        (
+            pod
+            for pod in owners.list_pods(kube, namespace, "")
+            if pod["metadata"].get("generateName", "")[:MAX_PREFIX_LENGTH] in prefixes
+            if drain_rules.find_controller(pod)
+        ),
+        None,
+    )
+
+
+def _count_survivors(kube: Kube, sample: PodObject, preempted_at: float) -> Baseline:
+    owner = get_workload(sample)
+    if owner.kind == "Pod":
+        return Baseline("", 0)
+    selector = owners.build_selector(owners.read_owner(kube, owner), sample)
+    count = sum(
+        is_working(pod) and parse_timestamp(pod["metadata"]["creationTimestamp"]) < preempted_at
+        for pod in owners.list_pods(kube, owner.namespace, selector)
+        if get_workload(pod) == owner
+    )
+    return Baseline(selector, count)
 
 
 def _list_replicas(
@@ -161,10 +228,10 @@ def _list_replicas(
 ) -> dict[Owner, list[PodObject]]:
     """Return the Pods of each owner. Owners without a selector share one list of a namespace."""
 
-    def list_by_owner(query: tuple[str, str]) -> dict[Owner | None, list[PodObject]]:
-        groups: dict[Owner | None, list[PodObject]] = {}
+    def list_by_owner(query: tuple[str, str]) -> dict[Owner, list[PodObject]]:
+        groups: dict[Owner, list[PodObject]] = {}
         for pod in owners.list_pods(kube, *query):
-            groups.setdefault(owners.find_owner(pod), []).append(pod)
+            groups.setdefault(get_workload(pod), []).append(pod)
         return groups
 
     queries = {owner: (owner.namespace, selector) for owner, selector in selectors.items()}

@@ -6,23 +6,35 @@ counted, because the owner's status is stale if its controller is down.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence, Set
-from dataclasses import dataclass
-from typing import Any, TypedDict
+import json
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, TypedDict
 
-from metalk8s_expand.cluster.nodes.drain_rules import get_pod_identity
+from metalk8s_expand.cluster.nodes import cordon
+from metalk8s_expand.cluster.nodes.drain_rules import Owner, get_pod_identity, has_finished
 from metalk8s_expand.cluster.nodes.termination import is_terminating
-from metalk8s_expand.cluster.workloads.replicas import Delay, State, explain_pod, is_ready, quote
-from metalk8s_expand.platform.kubernetes.types import PodObject
-from metalk8s_expand.platform.problems import Problem, label_with_node
+from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod, Cause
+from metalk8s_expand.cluster.workloads.losses import (
+    WILL_NOT_RETURN,
+    Loss,
+    LossCode,
+    build_loss,
+    format_scope,
+)
+from metalk8s_expand.cluster.workloads.replicas import explain_pod, is_ready, is_up, quote
+from metalk8s_expand.platform.kubernetes.metadata import get_annotations
+from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
+from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.sanitize import sanitize
 
-REJECTED_CODE = "workload-will-not-return"
 NOT_RECOVERED_CODE = "workload-not-recovered"
-STARTING_CODE = "workload-starting"
+# Holds a ``Disturbance``. Without it, repeating a command would find an empty node, and wipe it.
+DISTURBANCE_ANNOTATION = "metalk8s-expand.scality.com/evicted"
 # The conditions with which controllers say that they cannot create or run a Pod.
-_FAILURE_CONDITIONS = ("ReplicaFailure", "Failed", "FailureTarget")
-# Custom controllers also set these while a Pod is starting.
-_TROUBLE_CONDITIONS = ("Degraded", "Stalled")
+_FAILURE_CONDITIONS = ("ReplicaFailure", "Failed", "FailureTarget", "Degraded", "Stalled")
+_NAMESPACE = re.compile(r"[a-z0-9-]+")
 
 Json = Mapping[str, Any]
 
@@ -34,109 +46,126 @@ class UnrecoveredWorkloadData(TypedDict):
     kind: str
     namespace: str
     name: str
-    # The nodes that it was evicted from.
+    # The nodes whose drains have disturbed it.
     nodes: list[str]
-    # A ``State``.
-    state: str
     reason: str
 
 
-@dataclass(frozen=True)
-class Baseline:
-    """The UIDs of a workload's Pods before its first eviction."""
+class Baseline(NamedTuple):
+    """How a workload was before a drain."""
 
-    known: frozenset[str]
-    # None if the other Pods could not be listed. All replicas then count as Ready.
-    ready: frozenset[str] | None
-    succeeded: frozenset[str]
-
-
-def build_baseline(evicted: Sequence[PodObject], pods: Sequence[PodObject] | None) -> Baseline:
-    known = _collect_uids([*evicted, *(pods or ())])
-    if pods is None:
-        return Baseline(known, None, frozenset())
-    return Baseline(
-        known, _collect_uids(filter(_is_up, pods)), _collect_uids(filter(_has_succeeded, pods))
-    )
+    # Selects at least its Pods.
+    selector: str
+    working: int
+    # False if its loss is accepted.
+    is_awaited: bool = True
 
 
-def count_missing(
-    baseline: Baseline, left: Set[str], pods: Sequence[PodObject], owner: Json
-) -> int:
-    """Return how many Ready Pods the workload lacks. ``left`` has the UIDs of the evicted ones."""
-    spec = owner["spec"] if isinstance(owner.get("spec"), dict) else {}
-    is_complete = any(each["type"] == "Complete" for each in _list_true_conditions(owner))
-    if is_complete or spec.get("suspend") or not left:
-        return 0
-    present = [pod for pod in pods if not is_terminating(pod)]
-    working = _collect_uids(pod for pod in present if is_ready(pod) or _has_succeeded(pod))
-    working -= baseline.succeeded
-    wanted = spec.get("replicas", spec.get("parallelism"))
-    unmet = wanted - len(working) if isinstance(wanted, int) else None
-    if baseline.ready is None:
-        return max(0, len(left) - len(working) if unmet is None else unmet)
-    # A sibling that has become Ready in the meantime replaces no evicted Pod.
-    replacements = working - baseline.known
-    lost = (baseline.ready | (left & baseline.known)) - working
-    missing = len(lost) - len(replacements)
-    return max(0, missing if unmet is None else min(missing, unmet))
+@dataclass
+class Disturbance:
+    """The workloads that the drain of one node has disturbed."""
+
+    # Preemptions up to this time have been looked at, or are none of the drain's business.
+    checked_until: float
+    # A record ends with the cordon under which it was made: see ``describe_external_cordon``.
+    cordoned_by: str | None = None
+    workloads: dict[Owner, Baseline] = field(default_factory=dict)
+
+    @property
+    def awaited(self) -> dict[Owner, Baseline]:
+        return {owner: each for owner, each in self.workloads.items() if each.is_awaited}
+
+    def serialize(self) -> str:
+        workloads = [[*owner, *baseline] for owner, baseline in self.workloads.items()]
+        return json.dumps([self.checked_until, self.cordoned_by, workloads], separators=(",", ":"))
 
 
-def explain_shortage(
-    baseline: Baseline, pods: Sequence[PodObject], owner: Json, warnings: Mapping[str, Json]
-) -> Delay:
-    """Return why a workload lacks Pods. ``warnings`` has the latest Warning event of each UID."""
-    waiting = [pod for pod in pods if not (is_ready(pod) or _has_succeeded(pod))]
-    delays = {
-        get_pod_identity(pod): explain_pod(pod, warnings.get(get_pod_identity(pod)))
-        for pod in waiting
-        if not is_terminating(pod)
-    }
-    new = [delay for uid, delay in delays.items() if uid not in baseline.known]
-    conditions = _list_true_conditions(owner)
-    if failures := [each for each in conditions if each["type"] in _FAILURE_CONDITIONS]:
-        return Delay(State.NOT_CREATED, quote(failures[0]))
-    if new:
-        return next((delay for delay in new if delay.state is not State.STARTING), new[0])
-    if event := warnings.get((owner.get("metadata") or {}).get("uid", "")):
-        return Delay(State.NOT_CREATED, quote(event))
-    if owner.get("kind") == "Job" and (owner.get("status") or {}).get("failed"):
-        return Delay(State.STARTING, "a Job waits before it replaces a failed Pod")
-    # A StatefulSet creates no Pod while an earlier one is unready, or the old one still exists.
-    obstacles = [delay.reason for delay in delays.values()]
-    obstacles += ["an old Pod is still terminating" for pod in pods if is_terminating(pod)]
-    obstacles += [quote(each) for each in conditions if each["type"] in _TROUBLE_CONDITIONS]
-    reason = "; ".join(["its controller has created no Pod", *obstacles[:1]])
-    return Delay(State.NOT_CREATED, reason)
-
-
-def describe_workload(entry: UnrecoveredWorkloadData) -> Problem:
-    workload = f"{entry['kind']} {entry['namespace']}/{entry['name']}"
-    node = entry["nodes"][0]
-    if entry["state"] == State.STARTING:
-        return label_with_node(
-            STARTING_CODE, node, f"{workload} is still starting: {entry['reason']}"
+def load_disturbance(node_obj: NodeObject) -> Disturbance | None:
+    """Return the record of an unfinished drain. A kubelet can write anything there."""
+    try:
+        checked_until, cordoned_by, entries = json.loads(
+            get_annotations(node_obj)[DISTURBANCE_ANNOTATION]
         )
-    verb = "may not have" if entry["state"] == State.UNKNOWN else "has not"
-    message = f"{workload} {verb} recovered from its eviction: {entry['reason']}"
-    return label_with_node(NOT_RECOVERED_CODE, node, message)
+        workloads = {
+            Owner(*map(sanitize, names)): Baseline(str(selector), int(count), bool(is_awaited))
+            for *names, selector, count, is_awaited in entries
+        }
+        record = Disturbance(float(checked_until), cordoned_by, workloads)
+    except (KeyError, TypeError, ValueError, OverflowError, RecursionError):
+        return None
+    is_current = cordoned_by == cordon.describe_external_cordon(node_obj)
+    is_valid = all(_NAMESPACE.fullmatch(owner.namespace) for owner in workloads)
+    return record if cordon.is_cordoned(node_obj) and is_current and is_valid else None
 
 
-def _collect_uids(pods: Iterable[PodObject]) -> frozenset[str]:
-    return frozenset(map(get_pod_identity, pods))
+def is_working(pod: PodObject) -> bool:
+    """A Pod that runs to completion may never be seen Ready."""
+    return is_up(pod) or _has_succeeded(pod)
 
 
-def _is_up(pod: PodObject) -> bool:
-    return is_ready(pod) and not is_terminating(pod)
+def is_short(baseline: Baseline, pods: Sequence[PodObject], owner: Json) -> bool:
+    needed = baseline.working
+    if (wanted := _count_wanted(owner)) is not None:
+        needed = min(needed, wanted + sum(map(_has_succeeded, pods)))
+    return sum(map(is_working, pods)) < needed
+
+
+def _count_wanted(owner: Json) -> int | None:
+    spec, status = _get_mapping(owner, "spec"), _get_mapping(owner, "status")
+    is_complete = any(each["type"] == "Complete" for each in _list_true_conditions(owner))
+    if is_complete or spec.get("suspend"):
+        return 0
+    if owner.get("apiVersion") == "batch/v1":
+        # Without a number of completions, a Job starts no Pod after the first success.
+        succeeded, parallelism = status.get("succeeded", 0), spec.get("parallelism", 1)
+        left = spec.get("completions", 0 if succeeded else parallelism) - succeeded
+        return int(max(0, min(parallelism, left)))
+    return spec["replicas"] if isinstance(spec.get("replicas"), int) else None
+
+
+def explain_shortage(pods: Sequence[PodObject], owner: Json, warnings: Mapping[str, Json]) -> str:
+    """Return why a workload lacks Pods. ``warnings`` has the latest Warning event of each UID."""
+    for condition in _list_true_conditions(owner):
+        if condition["type"] in _FAILURE_CONDITIONS:
+            return quote(condition)
+    unready = [pod for pod in pods if not (is_ready(pod) or _has_succeeded(pod))]
+    if waiting := [pod for pod in unready if not is_terminating(pod)]:
+        # An older one may have been broken all along.
+        pod = max(waiting, key=lambda pod: (not has_finished(pod), _get_creation(pod)))
+        return explain_pod(pod, warnings.get(get_pod_identity(pod)))
+    if event := warnings.get(_get_mapping(owner, "metadata").get("uid", "")):
+        return quote(event)
+    if any(map(is_terminating, pods)):
+        return "an old Pod is still terminating"
+    return "nothing has created a new Pod"
+
+
+def build_shortage_loss(node: str, workload: Owner, reason: str) -> Loss:
+    scope = format_scope(workload)
+    hint = f"repair it, or add accept_loss={scope}"
+    wait = BlockedPod(scope, Cause.REPLICA, f"it lacks a Pod since a drain: {reason}", hint)
+    return build_loss(LossCode.WORKLOAD, node, workload, WILL_NOT_RETURN, detail=reason, wait=wait)
+
+
+def describe_shortage(workload: Owner, reason: str) -> Problem:
+    return Problem(NOT_RECOVERED_CODE, f"{workload} has not recovered: {reason}")
+
+
+def _get_creation(pod: PodObject) -> str:
+    return pod["metadata"].get("creationTimestamp", "")
 
 
 def _has_succeeded(pod: PodObject) -> bool:
-    return (pod.get("status") or {}).get("phase") == "Succeeded"
+    return (pod.get("status") or {}).get("phase") == "Succeeded" and not is_terminating(pod)
+
+
+def _get_mapping(owner: Json, key: str) -> Json:
+    value = owner.get(key)
+    return value if isinstance(value, dict) else {}
 
 
 def _list_true_conditions(owner: Json) -> list[Json]:
-    status = owner.get("status")
-    conditions = status.get("conditions") if isinstance(status, dict) else None
+    conditions = _get_mapping(owner, "status").get("conditions")
     return [
         each
         for each in (conditions if isinstance(conditions, list) else ())

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from metalk8s_expand.platform.hints import Text
+from metalk8s_expand.cluster.workloads.losses import Loss
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem
 
@@ -34,20 +34,13 @@ class DepartingNode:
 
 
 @dataclass(frozen=True)
-class ManagedVolumes:
-    """The volumes that a storage add-on manages on a node's disks."""
-
-    # These are also the names of their PersistentVolumes.
-    names: tuple[str, ...] = ()
-    # Why they block the removal, and how to delete them first.
-    blocker: Text = ""
-
-
-@dataclass(frozen=True)
 class AddOnInventory:
     """What the cluster's add-ons keep on a departing node."""
 
-    volumes: ManagedVolumes = ManagedVolumes()
+    # The storage operator's Volumes. Their PersistentVolumes have the same names.
+    volumes: tuple[str, ...] = ()
+    # What else the cluster needs from the node.
+    losses: tuple[Loss, ...] = ()
     # The names of the image registry's archives on the node, as far as they could be listed.
     archives: tuple[str, ...] = ()
     warnings: tuple[Problem, ...] = ()

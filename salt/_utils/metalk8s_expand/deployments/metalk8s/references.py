@@ -20,6 +20,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import health, roles
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
+from metalk8s_expand.cluster.workloads.losses import Loss, LossCode
 from metalk8s_expand.deployments import detection
 from metalk8s_expand.deployments.interface.departure import DepartingNode
 from metalk8s_expand.deployments.metalk8s import releases
@@ -122,10 +123,10 @@ NODE_LISTS = (
 )
 
 
-def find_ingress_address_warnings(
+def find_ingress_losses(
     cluster: ClusterContext, nodes: Sequence[DepartingNode]
-) -> dict[str, list[Problem]]:
-    """Return a warning, by name, for a node at whose address the ingress is reached."""
+) -> dict[str, list[Loss]]:
+    """Return a loss, by name, for a node at whose address the ingress is reached, or may be."""
     try:
         version = _find_metalk8s_version(cluster)
         if version is None or not releases.CONTROL_PLANE_INGRESS.exists(
@@ -134,26 +135,32 @@ def find_ingress_address_warnings(
             return {}
         external_ips = _read_ingress_addresses(cluster.kube)
     except ExpandError as error:
-        warning = error.as_problem.prepend("cannot tell which node has the ingress address: ")
-        return {node.name: [warning] for node in nodes}
+        masters = [node for node in nodes if roles.has_role(node.node_obj or {}, roles.MASTER)]
+        reason = Hint("cannot tell which node has it: ", error.as_problem)
+        return {node.name: [_build_ingress_loss(node, reason)] for node in masters}
+    advice = Hint(
+        "the MetalK8s UI, Grafana and OIDC logins stop working. To move it, change"
+        " spec.controlPlane.ingress of the ClusterConfig main, as in 'Changing the Control Plane"
+        " Ingress IP' in the MetalK8s documentation, and then run: ",
+        _build_command(cluster, releases.CHANGE_INGRESS_ADDRESS, version),
+    )
     return {
-        node.name: [_describe_ingress_address(cluster, node.name, external_ips[0], version)]
+        node.name: [_build_ingress_loss(node, advice)]
         for node in nodes
         if external_ips and external_ips[0] in node.released_addresses
     }
 
 
-def _describe_ingress_address(
-    cluster: ClusterContext, name: str, address: str, version: str
-) -> Problem:
-    hint = Hint(
-        f"{address}, the address of {name}, is the address of the control-plane ingress:"
-        " the MetalK8s UI, Grafana and OIDC logins do not work without this node. To move it,"
-        " follow 'Changing the Control Plane Ingress IP' in the MetalK8s documentation: change"
-        " spec.controlPlane.ingress of the ClusterConfig main, and then run: ",
-        _build_command(cluster, releases.CHANGE_INGRESS_ADDRESS, version),
+def _build_ingress_loss(node: DepartingNode, detail: Hint) -> Loss:
+    return Loss(
+        LossCode.CLUSTER,
+        node.name,
+        "cluster:ingress",
+        "The control-plane ingress",
+        "loses its address",
+        detail,
+        needs_consent=not node.host_is_gone,
     )
-    return to_problem(hint)
 
 
 def plan_list_updates(

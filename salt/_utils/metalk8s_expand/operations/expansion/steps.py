@@ -87,8 +87,6 @@ def register_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
         expansion.returning.add(node.name)
     if node_obj is None:
         yield from wait_for_orphaned_pods(expansion.run, node.name)
-        # The name of a replaced node now stands for the new one.
-        expansion.run.workloads.departing.discard(node.name)
     if expansion.plans[node.name].has_step(StepName.DEPLOY):
         is_prepared = expansion.is_prepared(node.name)
         yield from expansion.hosts.ensure_only_host(node, StepName.REGISTER, is_prepared)

@@ -2,30 +2,34 @@
 
 from __future__ import annotations
 
-import math
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 
-from metalk8s_expand.cluster.config.settings import (
-    INVALID_ARGUMENTS_MESSAGE,
-    Settings,
-    with_max_parallel,
-)
-from metalk8s_expand.cluster.nodes.drain_rules import AllowedLosses
-from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.cluster.config.settings import Settings, with_max_parallel
+from metalk8s_expand.cluster.workloads.losses import Consent
 from metalk8s_expand.platform.hints import Command, build_command
-from metalk8s_expand.platform.problems import to_problem
-from metalk8s_expand.runs.options import RunOptions, collect_arguments, option
-
-
-def _parse_timeout(name: str, value: object) -> float:
-    if isinstance(value, bool) or not isinstance(value, (int, float)) or not 0 < value < math.inf:
-        problem = to_problem(f"{name} is {value!r}: use a number of seconds greater than 0")
-        raise SettingsError(INVALID_ARGUMENTS_MESSAGE, code="invalid-argument", problems=[problem])
-    return float(value)
+from metalk8s_expand.runs.options import (
+    DRAIN_TIMEOUT_S,
+    RunOptions,
+    collect_arguments,
+    option,
+    parse_losses,
+    parse_timeout,
+)
 
 
 def _parse_max_parallel(_name: str, value: object) -> int:
     return with_max_parallel(Settings(), value).max_parallel
+
+
+@dataclass(frozen=True)
+class LossFlags:
+    """The flags that each accept one kind of loss, whoever suffers it. See ``Loss.flags``."""
+
+    delete_emptydir_data: bool = False
+    delete_bare_pods: bool = False
+    delete_local_volumes: bool = False
+    # The Volumes of MetalK8s's storage operator.
+    volumes: bool = False
 
 
 @dataclass(frozen=True)
@@ -34,10 +38,16 @@ class RemovalOptions(RunOptions):
 
     # The operator confirms that the host is permanently off, so it is neither drained nor reset.
     force: bool = False
-    allowed: AllowedLosses = field(default_factory=AllowedLosses)
-    drain_timeout_s: float = option(600.0, _parse_timeout)
+    allowed: LossFlags = field(default_factory=LossFlags)
+    accept_loss: str | None = option(None, parse_losses)
+    drain_timeout_s: float = option(DRAIN_TIMEOUT_S, parse_timeout)
     # Overrides the pillar's ``max_parallel`` for this call.
     max_parallel: int | None = option(None, _parse_max_parallel)
+
+    @property
+    def consent(self) -> Consent:
+        flags = [name for name, is_set in asdict(self.allowed).items() if is_set]
+        return Consent(self.accept_loss, frozenset(flags))
 
     def build_command(self, node: str, **overrides: object) -> Command:
         """Return the command that removes ``node`` with these options, apart from ``wait_s``.

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.workloads.losses import Loss
 from metalk8s_expand.deployments.interface.departure import Outcome
 from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.platform.hints import Command
@@ -25,10 +26,14 @@ class Replacement:
     contact: NodeSpec | None = None
     # Whether to count the new node as if it had already joined. The steps must not rely on that.
     joins_first: bool = False
+    # Whether it really has. The old node is then only dismantled while the new one works.
+    has_joined: bool = False
     # Whether the new node is deployed on the old one's host.
     keeps_host: bool = False
     # Whether only the cleanup is left. Whatever now has the old name or address is not touched.
     is_old_node_gone: bool = False
+    # What the old node gives the cluster, and the new one does not.
+    losses: tuple[Loss, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -65,8 +70,11 @@ class RemovalRequest:
 
     def without_arrival(self) -> RemovalRequest:
         """Return the request for the steps, which count only the nodes that really work."""
-        replacement = self.replacement and replace(self.replacement, joins_first=False)
-        return replace(self, replacement=replacement)
+        if not self.replacement or not self.replacement.joins_first:
+            return self
+        return replace(
+            self, replacement=replace(self.replacement, joins_first=False, has_joined=True)
+        )
 
     def build_command(self, **overrides: object) -> Command:
         """Return the command that repeats this request. ``overrides`` add or replace arguments."""

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from metalk8s_expand.cluster.nodes import manifest, roles
 from metalk8s_expand.cluster.nodes.manifest import OwnedFields
+from metalk8s_expand.cluster.workloads.losses import Loss, LossCode, format_name
 from metalk8s_expand.operations.replacement.rules import Observation
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_taints
 from metalk8s_expand.platform.kubernetes.types import NodeObject, TaintData
@@ -14,7 +16,7 @@ from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.sanitize import sanitize
 
 # Such taints reflect the state of one machine, such as being unreachable.
-CONDITION_TAINT_PREFIX = "node.kubernetes.io/"
+CONDITION_TAINT_PREFIXES = ("node.kubernetes.io/", "node.scality.com/")
 
 
 @dataclass(frozen=True)
@@ -27,12 +29,11 @@ class Losses:
     taints: Sequence[str] = ()
 
     def describe(self, new_name: str) -> list[Problem]:
-        """Return a warning for each kind of loss."""
+        """Return a warning about the roles and one about the labels."""
         labels = [f"{key}={value}" for key, value in self.labels.items()]
         kinds = (
             ("roles-not-kept", "roles", self.roles),
             ("labels-not-kept", "labels", labels),
-            ("taints-not-kept", "taints", self.taints),
         )
         return [
             Problem(
@@ -43,6 +44,20 @@ class Losses:
             for code, noun, items in kinds
             if items
         ]
+
+    def list_taints(self, old_name: str, new_name: str) -> tuple[Loss, ...]:
+        """Without its taint, a dedicated node takes any Pod."""
+        return tuple(
+            Loss(
+                LossCode.CLUSTER,
+                old_name,
+                f"taint:{format_name(re.split('[=:]', taint)[0])}",
+                f"The new {new_name}",
+                f"lacks the taint {taint}",
+                "declare it, or the node takes any Pod",
+            )
+            for taint in self.taints
+        )
 
 
 def find_losses(observed: Observation, dropped: OwnedFields, new_node: NodeObject | None) -> Losses:
@@ -74,7 +89,7 @@ def _is_custom(taint: TaintData, dropped: OwnedFields) -> bool:
     key, effect = taint["key"], taint["effect"]
     if roles.is_core_role_key(key) and effect == roles.NO_SCHEDULE:
         return False
-    return not key.startswith(CONDITION_TAINT_PREFIX) and (key, effect) not in dropped.taints
+    return not key.startswith(CONDITION_TAINT_PREFIXES) and (key, effect) not in dropped.taints
 
 
 def _format_taint(taint: TaintData) -> str:

@@ -106,6 +106,11 @@ class Kube(KubeApi):
         pods = self.list_all(f"/api/v1/namespaces/{namespace}/pods", query, _trim_pod)
         return cast("list[PodObject]", pods)
 
+    def list_node_pods(self, node: str) -> list[PodObject]:
+        """Return the Pods of all namespaces that are bound to a Node."""
+        query = {"fieldSelector": f"spec.nodeName={node}"}
+        return cast("list[PodObject]", self.list_all("/api/v1/pods", query))
+
     def list_cached_pods(self, node: str) -> list[PodObject]:
         """Return the Pods that are bound to a Node, from the API server's cache.
 

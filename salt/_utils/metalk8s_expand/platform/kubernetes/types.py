@@ -25,6 +25,7 @@ class ManagedFieldsEntry(TypedDict, total=False):
 
 class ObjectMeta(TypedDict, total=False):
     name: str
+    generateName: str
     namespace: str
     uid: str
     resourceVersion: str
@@ -149,6 +150,7 @@ class PodVolume(TypedDict, total=False):
     name: str
     emptyDir: dict[str, object]
     ephemeral: dict[str, object]
+    hostPath: dict[str, str]
     persistentVolumeClaim: ClaimVolumeSource
 
 
@@ -163,6 +165,11 @@ class ContainerPort(TypedDict, total=False):
     protocol: str
 
 
+class VolumeMount(TypedDict, total=False):
+    name: str
+    readOnly: bool
+
+
 class Container(TypedDict, total=False):
     name: str
     image: str
@@ -172,6 +179,7 @@ class Container(TypedDict, total=False):
     ports: list[ContainerPort]
     resources: ResourceRequirements
     restartPolicy: str
+    volumeMounts: list[VolumeMount]
 
 
 class PodSpec(TypedDict, total=False):
@@ -181,6 +189,8 @@ class PodSpec(TypedDict, total=False):
     nodeName: str
     nodeSelector: dict[str, str]
     overhead: dict[str, str]
+    preemptionPolicy: str
+    priority: int
     resources: ResourceRequirements
     terminationGracePeriodSeconds: int
     tolerations: list[Toleration]

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Hashable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from metalk8s_expand.cluster.etcd.snapshots.snapshot_policy import format_size
+from metalk8s_expand.cluster.workloads.losses import LossData, describe_losses, load_loss
 from metalk8s_expand.platform.console.error_text import (
     get_error_message,
     list_problems,
@@ -103,6 +104,7 @@ def render_report(data: Mapping[str, Any], confirm: bool = False) -> list[Block]
         blocks.append(_render_table(nodes))
     if report["snapshot"]:
         blocks += _render_snapshot(report["snapshot"])
+    blocks += render_losses(report["accepted_losses"])
     if notes := list_current_notes(report):
         blocks.append(_render_notes(report, notes))
     if report["follow_up"]:
@@ -113,6 +115,13 @@ def render_report(data: Mapping[str, Any], confirm: bool = False) -> list[Block]
     if report["page"]:
         blocks.append(build_text_block(Segment("HTML report:", "title"), f" {report['page']}"))
     return blocks
+
+
+def render_losses(losses: Sequence[LossData]) -> list[Block]:
+    """Render the accepted losses of a plan or a report. None is ever cut off."""
+    rows = describe_losses(map(load_loss, losses))
+    block = build_list_block(build_paragraph(Segment("Accepted losses:", "warn")), rows)
+    return [replace(block, complete=True)] if rows else []
 
 
 def render_stored_report(data: Mapping[str, Any]) -> list[Block]:
@@ -180,8 +189,20 @@ def _render_headline(report: LoadedReport, nodes: Sequence[NodeData]) -> Block:
         details += f": {format_count(len(nodes), 'node')}"
         for label, count in counts.items():
             details += f", {count} {label}"
-    outcome = classify_run(report["ok"], report["retcode"])
-    return build_text_block(f"run {report['id']} ", OUTCOME_LABELS[outcome], details)
+    outcome = OUTCOME_LABELS[classify_run(report["ok"], report["retcode"])]
+    if report["ok"] and (losses := summarize_losses(report)):
+        outcome = Segment(f"succeeded with {losses}", "warn")
+    return build_text_block(f"run {report['id']} ", outcome, details)
+
+
+def summarize_losses(report: LoadedReport) -> str:
+    """Return what keeps a successful run from being entirely good news, if anything does."""
+    parts = []
+    if losses := report["accepted_losses"]:
+        parts.append("an accepted loss" if len(losses) == 1 else f"{len(losses)} accepted losses")
+    if workloads := report["unrecovered_workloads"]:
+        parts.append(f"{format_count(len(workloads), 'workload')} short of Pods")
+    return " and ".join(parts)
 
 
 def _render_failure(group: FailureGroup) -> Entry:
@@ -263,11 +284,15 @@ def _render_follow_up(tasks: Sequence[FollowUpData]) -> Block:
     for task in tasks:
         message = load_hint(task["message"], task.get("commands"))
         items.append(Hint(format_names(task["nodes"]), ": ", message))
-    return build_list_block(build_paragraph(Segment("Follow-up work:", "title")), items, "tasks")
+    block = build_list_block(build_paragraph(Segment("Follow-up work:", "title")), items)
+    return replace(block, complete=True)
 
 
 def _render_notes(report: LoadedReport, notes: Sequence[Problem]) -> Block:
     node_names = {node["name"] for node in report["nodes"]}
     node_names.update(report["unchanged_nodes"])
     lines = group_messages(notes, node_names)
-    return build_list_block(build_paragraph(Segment("Notes:", "title")), lines, "notes")
+    # They say what is left to do, and similar ones are already merged.
+    return replace(
+        build_list_block(build_paragraph(Segment("Notes:", "title")), lines), complete=True
+    )

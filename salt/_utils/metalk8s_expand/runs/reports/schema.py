@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any, TypedDict
 
+from metalk8s_expand.cluster.workloads.losses import LossData
 from metalk8s_expand.cluster.workloads.recovery_rules import UnrecoveredWorkloadData
 from metalk8s_expand.platform.console.error_text import format_problems
 from metalk8s_expand.platform.errors import ErrorData, ExpandError
@@ -185,6 +186,7 @@ class LoadedReport(ReportData):
     cluster: ClusterChangeData
     # In the order in which they started.
     phases: list[PhaseData]
+    accepted_losses: list[LossData]
     # The evicted workloads that lacked Pods at the end of the run.
     unrecovered_workloads: list[UnrecoveredWorkloadData]
     # When adding nodes: what the operator should do next.
@@ -243,6 +245,7 @@ def load_report(stored: Mapping[str, Any]) -> LoadedReport:
             "after": _load_cluster_state(cluster.get("after")),
         },
         "phases": list(stored.get("phases") or ()),
+        "accepted_losses": list(stored.get("accepted_losses") or ()),
         "unrecovered_workloads": list(stored.get("unrecovered_workloads") or ()),
         "follow_up": list(stored.get("follow_up") or ()),
         "unchanged_nodes": _load_unchanged_nodes(stored, notes),

@@ -19,6 +19,7 @@ def unregister(cluster, **facts):
     """Leave w-1 only declared, with a machine at its address that is blank but for these facts."""
     del cluster.kube.nodes_by_name["w-1"]
     del cluster.keys.known["w-1"]
+    cluster.kube.pods_by_name.clear()
     cluster.reinstall("w-1")
     cluster.machine("w-1").facts.update(facts)
 

@@ -232,7 +232,7 @@ def test_stopped_run_starts_no_orchestration(
     assert lists.started == []
 
 
-def test_unreadable_service_prevents_neither_removal_nor_other_update(
+def test_unreadable_service_needs_consent_and_prevents_no_other_update(
     cluster: Cluster, lists: NodeLists
 ) -> None:
     def deny_services(request: str) -> None:
@@ -241,9 +241,10 @@ def test_unreadable_service_prevents_neither_removal_nor_other_update(
 
     cluster.kube.fail = deny_services
 
-    report = cluster.remove("cp-1")
+    assert cluster.remove("cp-1", dry_run=True)["refusal_codes"] == ["cluster-needs-node"]
+    report = cluster.remove("cp-1", accept_loss="cluster:ingress")
 
-    assert (report["retcode"], len(report["plan"]["warnings"])) == (8, 1)
+    assert report["retcode"] == 8
     assert suggested(report["notes"]) == [INGRESS]
     assert lists.started == [(PEERS, SALTENV)]
 
@@ -252,13 +253,14 @@ def test_unreadable_service_prevents_neither_removal_nor_other_update(
     ("listed", "expected"),
     [((CP_1, BOOT, CP_2), [releases.CHANGE_INGRESS_ADDRESS.names[0]]), ((BOOT, CP_1, CP_2), [])],
 )
-def test_ingress_address_is_a_warning_of_dry_run_and_removal(
+def test_ingress_address_is_only_given_up_with_consent(
     cluster: Cluster, lists: NodeLists, listed: tuple[str, ...], expected: list[str]
 ) -> None:
     lists.set_ingress(*listed)
 
-    assert suggested(cluster.remove("cp-1", dry_run=True)["warnings"]) == expected
-    assert suggested(cluster.remove("cp-1")["notes"]) == expected
+    assert suggested(cluster.remove("cp-1", dry_run=True)["refused"]) == expected
+    losses = cluster.remove("cp-1", accept_loss="cluster:ingress")["accepted_losses"]
+    assert suggested([loss["detail"] for loss in losses]) == expected
 
 
 def test_no_warning_if_another_node_has_taken_over_the_address(

@@ -311,7 +311,7 @@ class TestChangeDuringTheRun:
 
         host.respond = register_during_reset
 
-        assert step_names(cluster.remove("w-1")) == ["guard", "retire", "key", "node"]
+        assert step_names(cluster.remove("w-1")) == ["guard", "drain", "retire", "key", "node"]
         assert cluster.is_removed("w-1")
 
     def test_pod_arrives_just_before_the_cordon(self, cluster, before_step):

@@ -370,7 +370,7 @@ class TestAddressOfAnotherNode:
 
         command = cluster.remove("cp-1", dry_run=True)["next_command"]
 
-        assert cluster.run(command)["retcode"] == 0
+        assert cluster.follow_preview(command)["retcode"] == 0
         assert list(cluster.etcd.listed) == [2, 3]
 
     def test_member_of_a_successor_stays(self, cluster):
@@ -400,7 +400,7 @@ def test_own_host_with_a_new_machine_id_is_wiped_rather_than_abandoned(cluster):
 
     command = cluster.remove("w-1", force=True, dry_run=True)["next_command"]
 
-    assert cluster.run(command)["retcode"] == 0
+    assert cluster.follow_preview(command)["retcode"] == 0
     assert cluster.machine("w-1").is_wiped
 
 

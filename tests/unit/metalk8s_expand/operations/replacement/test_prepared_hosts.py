@@ -64,7 +64,7 @@ def test_host_that_is_off_needs_force_and_can_be_wiped_later(cluster):
     machine.is_on = False
     plan = cluster.call("remove_node", "cp-9", dry_run=True)
     assert plan["refusal_codes"] == ["host-is-missing"]
-    report = cluster.run(plan["next_command"])
+    report = cluster.follow_preview(plan["next_command"])
     assert_forgotten(cluster, report)
     assert list_codes(report) == ["host-not-wiped"]
 

@@ -64,7 +64,7 @@ class TestNothingChanges:
     def test_pod_would_be_lost(self, cluster, scenario):
         cluster.kube.put_pod(pod("bare", ""), "cp-1")
         command = scenario.set_up(cluster)
-        assert refuse(cluster, command)["commands"] == [f"{command} delete_bare_pods=True"]
+        assert refuse(cluster, command)["commands"] == [f"{command} accept_loss=ns/bare"]
 
     @both_orders
     def test_another_member_is_down(self, cluster, scenario):
@@ -267,7 +267,7 @@ class TestNodeWasDeletedByHand:
         scenario = Scenario(name, name, "off", moves=True)
         command = self.set_up(cluster, scenario)
         assert refuse(cluster, command)["retcode"] == 4
-        report = cluster.run(cluster.run(f"{command} dry_run=True")["next_command"])
+        report = cluster.follow_preview(cluster.run(f"{command} dry_run=True")["next_command"])
         assert (report["replaced"], report["plan"]["given_up"]) == (name, True)
         scenario.check(cluster, None)
 

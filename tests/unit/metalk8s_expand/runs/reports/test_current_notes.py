@@ -52,7 +52,7 @@ def test_even_member_count_that_is_not_reached_stays_a_prediction(render, is_kno
     assert PREDICTION in render(report, current_notes.EVEN_MEMBERS_CODE)
 
 
-@pytest.mark.parametrize("code", [current_notes.FINALIZERS_CODE, current_notes.LAST_REGISTRY_CODE])
-def test_warning_about_a_removal_applies_until_the_node_is_gone(render, code):
+def test_warning_about_finalizers_applies_until_the_node_is_gone(render):
+    code = current_notes.FINALIZERS_CODE
     assert PREDICTION not in render(run_reports.removal(), code)
     assert PREDICTION in render({**run_reports.removal(), "removed": None}, code)

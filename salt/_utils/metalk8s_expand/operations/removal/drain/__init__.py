@@ -1,5 +1,5 @@
-"""Cordon a node and evict its Pods.
+"""Cordon a departing node and move its Pods.
 
-Start at ``steps``, which builds on ``cluster.workloads``. For a dead node, ``out_of_service``
-releases the Pods and volumes. The plan uses ``volumes`` to predict what a departure would strand.
+Start at ``steps``, which builds on ``runs.drain``. For a dead node, ``out_of_service`` releases the
+Pods and volumes.
 """

@@ -7,18 +7,19 @@ works while the Node exists, so the removal must not continue before the volumes
 from __future__ import annotations
 
 from metalk8s_expand.cluster.nodes import drain_rules, health, manifest
+from metalk8s_expand.cluster.workloads.recovery_rules import Disturbance
 from metalk8s_expand.operations.removal import safety_checks
-from metalk8s_expand.operations.removal.drain import api, steps
+from metalk8s_expand.operations.removal.drain import steps
 from metalk8s_expand.operations.removal.operation import Removal
 from metalk8s_expand.platform.clock import Task
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.kubernetes import conflicts
 from metalk8s_expand.platform.kubernetes.metadata import get_uid
 from metalk8s_expand.platform.kubernetes.types import PodObject
+from metalk8s_expand.runs.drain import POLL_INTERVAL_S
 from metalk8s_expand.runs.output.step_messages import NOTHING_TO_DO
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.steps import StepName
-from metalk8s_expand.runs.workloads import watch_workloads
 
 # If their eviction fails, the Pods wait for garbage collection, which runs every 20 seconds.
 PODS_TIMEOUT_S = 45.0
@@ -28,7 +29,7 @@ def mark_out_of_service(removal: Removal, step: StepName = StepName.OUT_OF_SERVI
     """Taint the Node, and wait until its workloads can start elsewhere."""
     volumes = removal.batch.attachments.read().get(removal.name, [])
     if step is StepName.OUT_OF_SERVICE:
-        watch_workloads(removal.run, removal.inventory.pods)
+        _watch_workloads(removal)
     limit = conflicts.TimeLimit(safety_checks.CHECK_TIMEOUT_S, removal.run.clock)
     if not conflicts.retry_on_conflict(lambda: _add_taint(removal), limit):
         return NOTHING_TO_DO
@@ -37,6 +38,20 @@ def mark_out_of_service(removal: Removal, step: StepName = StepName.OUT_OF_SERVI
     if (yield from steps.wait_for_volumes(removal, step)) and volumes:
         summary += f", {format_count(len(volumes), 'volume')} detached"
     return summary
+
+
+def _watch_workloads(removal: Removal) -> None:
+    """Let the report name the released workloads that do not come back. Nothing waits for them."""
+    run, pods = removal.run, removal.inventory.pods
+    with removal.batch.attempt(f"the check of the workloads of {removal.name}"), run.keep_alive():
+        run.workloads.add_baselines(
+            run.cluster.kube,
+            removal.name,
+            Disturbance(run.clock.now()),
+            pods,
+            run.base_clock,
+            is_dead=True,
+        )
 
 
 def release_leftovers(removal: Removal) -> Task[None]:
@@ -82,7 +97,7 @@ def _delete_pods(removal: Removal, step: StepName) -> Task[int]:
         safety_checks.ensure_safe_to_continue(removal)
         if (yield from steps.evict_without_grace(removal, pods)):
             notice.update(f"waiting for Kubernetes to delete {format_count(len(pods), 'Pod')}")
-        yield steps.POLL_INTERVAL_S
+        yield POLL_INTERVAL_S
         pods = [
             pod for pod in _list_workloads(removal) if drain_rules.get_pod_identity(pod) in selected
         ]
@@ -94,6 +109,6 @@ def _delete_pods(removal: Removal, step: StepName) -> Task[int]:
 
 
 def _list_workloads(removal: Removal) -> list[PodObject]:
-    pods = drain_rules.select_pods_to_evict(api.list_pods(removal.run.cluster.kube, removal.name))
+    pods = drain_rules.select_pods_to_evict(removal.run.cluster.kube.list_node_pods(removal.name))
     # A Pod that only waits for its finalizers has been deleted as far as possible.
     return [pod for pod in pods if pod["metadata"].get("deletionGracePeriodSeconds") != 0]

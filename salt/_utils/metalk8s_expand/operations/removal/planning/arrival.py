@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 
 from metalk8s_expand.cluster.etcd.members import Member, format_peer_url
-from metalk8s_expand.cluster.nodes import manifest, selectors
+from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.kubernetes.metadata import get_name
-from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
+from metalk8s_expand.platform.kubernetes.types import NodeObject
 
 # etcd assigns this ID to no member.
 UNASSIGNED_ID = 0
@@ -32,11 +31,3 @@ def add_member(members: Sequence[Member], arriving: NodeSpec | None) -> tuple[Me
     url = format_peer_url(arriving.address)
     others = [member for member in members if url not in member.peer_urls]
     return (*others, Member(UNASSIGNED_ID, arriving.name, (url,), healthy=True))
-
-
-def is_pinned(pod: PodObject, arriving: NodeSpec) -> bool:
-    """Return whether a Pod selects the arriving node by its name."""
-    [node] = add_node([], arriving)
-    [renamed] = add_node([], replace(arriving, name=f"not-{arriving.name}"))
-    spec = pod.get("spec") or {}
-    return selectors.selects_node(spec, node) and not selectors.selects_node(spec, renamed)

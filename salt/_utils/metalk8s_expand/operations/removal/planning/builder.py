@@ -7,10 +7,6 @@ from dataclasses import replace
 
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.hosts.verdict import Identity
-from metalk8s_expand.cluster.nodes import drain_rules
-from metalk8s_expand.cluster.workloads.placement import describe_unschedulable
-from metalk8s_expand.deployments.interface.departure import Outcome
-from metalk8s_expand.operations.registration.evictions import EVICTION_CODE
 from metalk8s_expand.operations.removal.planning.blockers import (
     find_blockers,
     find_control_plane_blockers,
@@ -25,7 +21,7 @@ from metalk8s_expand.operations.removal.request import RemovalRequest
 from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.hints import Hint, join_hints
-from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.reports import current_notes
 from metalk8s_expand.runs.steps import select_steps
@@ -60,18 +56,20 @@ def _plan_node(
     expected = inventory.without_members(earlier_member_ids)
     plan = NodeRemovalPlan(
         inventory,
-        blockers=tuple(find_blockers(expected, options.force, options.allowed)),
+        blockers=tuple(find_blockers(expected, options.force)),
+        accepted_losses=tuple(options.consent.select_accepted(inventory.losses)),
+        refused_losses=tuple(options.consent.select_refused(inventory.losses)),
         guard=_evaluate_guard(expected) if expected.exists else None,
         earlier_member_ids=earlier_member_ids,
     )
-    if plan.blockers:
+    if plan.blockers or plan.refused_losses:
         return plan
     opening = list_opening_steps(request)
     steps = sorted(REMOVAL_STEPS, key=lambda step: step.name not in opening)
     return replace(
         plan,
         steps=select_steps(steps, expected),
-        warnings=tuple(_collect_warnings(expected, request)),
+        warnings=tuple(_collect_warnings(expected)),
     )
 
 
@@ -94,14 +92,12 @@ def _evaluate_guard(inventory: NodeInventory) -> GuardData:
     }
 
 
-def _collect_warnings(inventory: NodeInventory, request: RemovalRequest) -> Iterator[Problem]:
+def _collect_warnings(inventory: NodeInventory) -> Iterator[Problem]:
     """Yield warnings about what the removal leaves behind or may have to wait for."""
     name = inventory.name
-    yield from inventory.warnings
     yield from inventory.add_ons.warnings
     yield from _warn_about_kept_data(inventory)
     yield from _warn_about_other_prepared_host(inventory)
-    yield from _warn_about_undrained_pods(inventory)
     if not inventory.exists:
         if mismatch := describe_mismatch(inventory):
             hint = (
@@ -115,39 +111,12 @@ def _collect_warnings(inventory: NodeInventory, request: RemovalRequest) -> Iter
             message = f"the host of {name} could not be checked, and may not be wiped: "
             yield to_problem(Hint(message, reason))
         return
-    yield from describe_unschedulable(inventory.unschedulable_pods)
     if inventory.finalizers:
         finalizers = sanitize(", ".join(inventory.finalizers))
         yield Problem(
             current_notes.FINALIZERS_CODE,
             f"the deletion of Node {name} waits for its finalizers: {finalizers}",
         )
-    pinned = inventory.pinned_volumes
-    if request.reuses_name:
-        # The add-on's own warning says how these come back.
-        pinned = tuple(each for each in pinned if each.name not in inventory.add_ons.volumes.names)
-    if pinned and request.outcome is not Outcome.SAME_HOST:
-        claims = format_first_names(["/".join(volume.claim) for volume in pinned])
-        yield to_problem(
-            f"these claims stay bound to volumes on {name} that no remaining node can serve:"
-            f" {claims}. Their Pods stay Pending until you add the node again or delete the claims"
-        )
-
-
-def _warn_about_undrained_pods(inventory: NodeInventory) -> Iterator[Problem]:
-    """Name the Pods that the reset stops, whatever their disruption budgets say."""
-    pods = drain_rules.select_pods_to_evict(inventory.pods) if inventory.host_contents else []
-    if inventory.node:
-        pods = [pod for pod in pods if drain_rules.tolerates_cordon(pod)]
-        pods = [pod for pod in pods if drain_rules.will_be_replaced(pod)]
-        cause = (
-            "these Pods tolerate the cordon, and the reset stops any that return after the drain"
-        )
-    else:
-        cause = "it has no Node to drain, so the reset of its host stops these Pods"
-    if pods:
-        names = format_first_names([drain_rules.format_pod_name(pod) for pod in pods])
-        yield label_with_node(EVICTION_CODE, inventory.name, f"{cause}: {names}")
 
 
 def _warn_about_other_prepared_host(inventory: NodeInventory) -> Iterator[Problem]:

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod
-from metalk8s_expand.operations.removal.planning.blockers import Blocker
+from metalk8s_expand.cluster.workloads.losses import Loss
+from metalk8s_expand.operations.removal.planning.blockers import Blocker, build_loss_blockers
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.removal.planning.schema import (
     FindingsData,
@@ -32,6 +33,9 @@ class NodeRemovalPlan:
     # The steps in order. There are none if the removal is blocked or the node is already gone.
     steps: tuple[PlannedStep, ...] = ()
     blockers: tuple[Blocker, ...] = ()
+    accepted_losses: tuple[Loss, ...] = ()
+    # These block it, too.
+    refused_losses: tuple[Loss, ...] = ()
     # Whether etcd and the API keep working without the node. None if the node is already gone.
     guard: GuardData | None = None
     # The etcd members that leave before this node, and that ``guard`` therefore does not count.
@@ -123,7 +127,9 @@ class NodeRemovalPlan:
             "given_up": self.host_abandoned,
             "steps": [step.as_dict() for step in self.steps],
             "guard": self.guard,
-            **serialize_findings([self], self.blockers, self.warnings),
+            **serialize_findings(
+                [self], [*self.blockers, *build_loss_blockers(self.refused_losses)], self.warnings
+            ),
         }
 
 
@@ -136,6 +142,7 @@ def serialize_findings(
         "commands": serialize_commands(*(blocker.message for blocker in blockers)),
         "warnings": serialize_texts(warnings),
         "warning_details": serialize_details(warnings),
+        "accepted_losses": [loss.as_dict() for node in nodes for loss in node.accepted_losses],
         "blocked_pods": [pod.as_dict() for node in nodes for pod in node.blocked_pods],
         "unschedulable_pods": [pod for node in nodes for pod in node.inventory.unschedulable_pods],
     }

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import TypedDict, final
 
 from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPodData
+from metalk8s_expand.cluster.workloads.losses import LossData
 from metalk8s_expand.cluster.workloads.placement import UnschedulablePod
 from metalk8s_expand.platform.problems import ProblemData
 from metalk8s_expand.runs.steps import PlannedStepData
@@ -44,6 +45,7 @@ class FindingsData(TypedDict):
     commands: list[str]
     warnings: list[str]
     warning_details: list[ProblemData]
+    accepted_losses: list[LossData]
     blocked_pods: list[BlockedPodData]
     unschedulable_pods: list[UnschedulablePod]
 
@@ -62,6 +64,8 @@ class SummaryData(FindingsData):
 
     digest: str
     next_command: str | None
+    # What the operator can do instead of that command.
+    remedy: str | None
     pending_work: dict[str, list[str]]
 
 

@@ -8,11 +8,7 @@ import pytest
 
 from metalk8s_expand.cluster.workloads import eviction
 from metalk8s_expand.operations.removal.drain import api as drain_api
-from metalk8s_expand.operations.removal.drain.api import (
-    get_bound_volumes,
-    list_attachments,
-    list_pods,
-)
+from metalk8s_expand.operations.removal.drain.api import list_attachments
 from metalk8s_expand.platform.errors import ConflictError
 
 POD = {"metadata": {"name": "p", "namespace": "ns", "uid": "u"}}
@@ -72,27 +68,10 @@ def test_only_a_success_is_accepted(status: int, accepted: bool) -> None:
     assert eviction.evict(FakeApi(status=status), POD).accepted is accepted
 
 
-def test_pods_of_one_node() -> None:
-    api = FakeApi({drain_api.PODS: [POD]})
-    assert list_pods(api, "w-1") == [POD]  # type: ignore[arg-type]
-    assert api.asked[0][2] == {"fieldSelector": "spec.nodeName=w-1"}
-
-
 def test_attachments_of_one_node() -> None:
     spec = {"nodeName": "w-1", "source": {"persistentVolumeName": "pv-1"}}
     api = FakeApi({drain_api.ATTACHMENTS: [{"spec": spec}, {"spec": {**spec, "nodeName": "w-2"}}]})
     assert list_attachments(api)["w-1"] == ["pv-1"]  # type: ignore[arg-type]
-
-
-def test_unbound_and_missing_claims_have_no_volume() -> None:
-    base = "/api/v1/namespaces/ns/persistentvolumeclaims"
-    volume = {"spec": {"csi": {}}}
-    api = FakeApi({
-        f"{base}/bound": {"spec": {"volumeName": "pv-1"}}, f"{base}/lost": {"spec": {"volumeName": "pv-2"}},
-        f"{base}/unbound": {"spec": {}}, "/api/v1/persistentvolumes/pv-1": volume,
-    })  # fmt: skip
-    claims = [("ns", name) for name in ("bound", "lost", "unbound", "absent")]
-    assert get_bound_volumes(api, claims) == {("ns", "bound"): volume}
 
 
 def test_a_node_that_is_gone_cannot_be_cordoned() -> None:

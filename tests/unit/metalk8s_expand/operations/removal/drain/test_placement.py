@@ -55,16 +55,16 @@ def _only_cp_2_has_room(cluster):
     ],
 )  # fmt: skip
 @pytest.mark.heavy
-def test_plan_and_report_name_the_pods(cluster, spec, causes):
+def test_plan_names_the_pods_and_is_refused(cluster, spec, causes):
     for name in ("a-1", "a-2"):
         put(cluster, name, "w-1", spec)
 
-    pods = cluster.remove("w-1", dry_run=True)["unschedulable_pods"]
-    report = cluster.remove("w-1")
+    cluster.kube.put("/apis/apps/v1/namespaces/ns/replicasets", {"metadata": {"name": "o"}})
 
-    assert [entry["cause"] for entry in pods] == causes
-    assert (report["retcode"], report["plan"]["unschedulable_pods"]) == (0, pods)
-    assert any("ns/a-2" in note for note in report["notes"]) == bool(causes)
+    plan = cluster.remove("w-1", dry_run=True)
+
+    assert [entry["cause"] for entry in plan["unschedulable_pods"]] == causes
+    assert plan["refusal_codes"] == ["workload-will-not-return"] * bool(causes)
 
 
 def test_node_beyond_the_limit_counts_as_empty(cluster, monkeypatch):

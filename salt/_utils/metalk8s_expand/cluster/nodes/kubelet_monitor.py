@@ -60,6 +60,11 @@ class KubeletMonitor:
         self.last_renewal = renewal
         self._last_poll = now
 
+    @property
+    def has_renewed(self) -> bool:
+        """Whether the Lease has changed since the first poll."""
+        return self.last_renewal not in ("", self._first_renewal)
+
     def is_dead(self) -> bool:
         """Poll once, and return whether the kubelet counts as dead.
 
@@ -82,9 +87,8 @@ class KubeletMonitor:
 
         def attempt() -> bool | Pending:
             is_dead = self.is_dead()
-            has_renewed = self.last_renewal not in ("", self._first_renewal)
-            if has_renewed or is_dead:
-                return has_renewed
+            if self.has_renewed or is_dead:
+                return self.has_renewed
             # Only gaps between the polls can leave the result undecided until the timeout.
             return Pending([to_problem("the API server is slow")])
 

@@ -1,0 +1,194 @@
+"""Find out what would be lost if Pods left their nodes. Nothing is changed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import cache, partial
+from typing import NamedTuple, cast
+
+from metalk8s_expand.cluster.nodes import drain_rules
+from metalk8s_expand.cluster.nodes.drain_rules import Claim, Owner, format_pod_name, get_workload
+from metalk8s_expand.cluster.nodes.pod_status import explain_failure
+from metalk8s_expand.cluster.workloads import admission, loss_rules, owners, placement, recovery
+from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod, Cause
+from metalk8s_expand.cluster.workloads.loss_rules import Departure
+from metalk8s_expand.cluster.workloads.losses import (
+    WILL_NOT_RETURN,
+    Loss,
+    LossCode,
+    build_loss,
+    format_name,
+    format_scope,
+)
+from metalk8s_expand.cluster.workloads.placement import UnschedulablePod
+from metalk8s_expand.cluster.workloads.recovery_rules import build_shortage_loss, load_disturbance
+from metalk8s_expand.cluster.workloads.replicas import is_up
+from metalk8s_expand.cluster.workloads.volumes import (
+    PersistentVolumeObject,
+    find_pinned,
+    is_on_local_disk,
+)
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.hints import join_hints
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
+
+PERSISTENT_VOLUMES = "/api/v1/persistentvolumes"
+
+
+class Prediction(NamedTuple):
+    # By the name of the node.
+    losses: dict[str, list[Loss]]
+    unschedulable: Sequence[UnschedulablePod]
+
+
+def predict_losses(
+    kube: Kube, departures: Sequence[Departure], nodes: Sequence[NodeObject], clock: Clock
+) -> Prediction:
+    """Return all that a plan can foresee. ``nodes`` are the Nodes as they will be afterwards."""
+    pods = [pod for each in departures for pod in drain_rules.select_pods_to_evict(each.pods)]
+    groups = drain_rules.group_by_owner(filter(loss_rules.is_at_risk, pods))
+    losses = {}
+    for departure in departures:
+        own = drain_rules.group_by_owner(filter(loss_rules.is_at_risk, departure.pods))
+        elsewhere = {owner: len(groups[owner]) - len(group) for owner, group in own.items()}
+        losses[departure.name] = find_losses(kube, departure, lambda: nodes, elsewhere)
+        losses[departure.name] += _find_earlier_losses(kube, departure, clock)
+
+    explained = {loss.scope for each in losses.values() for loss in each if loss.ends_workload}
+    read_owner = cache(partial(owners.read_owner, kube))
+    placed = placement.predict_placement(pods, nodes, kube.list_cached_pods)
+    reasons = {each["pod"]: placement.CAUSES[each["cause"]] for each in placed.unschedulable}
+    rejections = admission.predict_rejections(kube, groups, clock)
+    dead = {departure.name for departure in departures if departure.is_dead}
+    for pod, origin in [*((pod, pod) for pod in pods), *placed.victims]:
+        node, workload = origin["spec"]["nodeName"], get_workload(pod)
+        cause = "" if pod is origin else f"{get_workload(origin)} would preempt its Pod"
+        found = list(loss_rules.find_pod_losses(node, pod)) if cause else []
+        reason = rejections.get(workload) or reasons.get(format_pod_name(pod))
+        # A workload that is down already, or has been deleted, has nothing to lose.
+        is_new = is_up(pod) and format_scope(workload) not in explained
+        if reason and is_new and read_owner(workload) is not None:
+            found.append(
+                build_loss(LossCode.WORKLOAD, node, workload, WILL_NOT_RETURN, detail=reason)
+            )
+        losses[node] += [
+            replace(
+                each,
+                detail=join_hints([cause, each.detail], ", and "),
+                needs_consent=node not in dead,
+            )
+            for each in found
+        ]
+    unique = {name: list({each.key: each for each in losses[name]}.values()) for name in losses}
+    return Prediction(unique, placed.unschedulable)
+
+
+def find_losses(
+    kube: Kube,
+    departure: Departure,
+    list_nodes: Callable[[], Sequence[NodeObject]],
+    other_evictions: Mapping[Owner, int] = {},
+) -> list[Loss]:
+    """Return the losses that happen with the eviction itself, which a drain must check again.
+
+    ``other_evictions`` says how many Pods each workload loses on other nodes.
+    """
+    pods = list(filter(loss_rules.is_at_risk, drain_rules.select_pods_to_evict(departure.pods)))
+    node = departure.name
+    losses = [loss for pod in pods for loss in loss_rules.find_pod_losses(node, pod)]
+    for owner, group in drain_rules.group_by_owner(pods).items():
+        if _fails_job(kube, owner, group, other_evictions.get(owner, 0)):
+            losses = _add_failed_job(losses, node, owner, group)
+    if departure.is_dead:
+        losses = [replace(loss, needs_consent=False) for loss in losses]
+    return [*_find_volume_losses(kube, departure, pods, list_nodes), *losses]
+
+
+def _fails_job(kube: Kube, owner: Owner, pods: Sequence[PodObject], evicted_count: int) -> bool:
+    # A Pod that cannot run would never finish.
+    if (owner.kind, owner.is_custom) != ("Job", False) or all(map(explain_failure, pods)):
+        return False
+    return loss_rules.fails_job(owners.read_owner(kube, owner) or {}, pods, evicted_count)
+
+
+def _add_failed_job(
+    losses: Sequence[Loss], node: str, job: Owner, pods: Sequence[PodObject]
+) -> list[Loss]:
+    """A Job that may finish loses none of its files, either."""
+    hint = f"let it finish, with a longer drain_timeout_s, or add accept_loss={format_scope(job)}"
+    wait = BlockedPod(format_pod_name(pods[0]), Cause.JOB, f"its eviction would fail {job}", hint)
+    is_safe = all(map(loss_rules.is_safe_to_evict, pods))
+    failure = build_loss(
+        LossCode.WORKLOAD, node, job, "fails without a retry", needs_consent=not is_safe
+    )
+    return [
+        replace(each, wait=wait) if each.subject == failure.subject else each
+        for each in [failure, *losses]
+    ]
+
+
+def _find_earlier_losses(kube: Kube, departure: Departure, clock: Clock) -> list[Loss]:
+    """Return the workloads that an unfinished drain of this node has left short of Pods."""
+    disturbance = None if departure.is_dead else load_disturbance(departure.node)
+    if disturbance is None:
+        return []
+    reasons = recovery.find_shortages(kube, disturbance.awaited, clock, reads_events=True)
+    return [build_shortage_loss(departure.name, *each) for each in reasons.items()]
+
+
+def _find_volume_losses(
+    kube: Kube,
+    departure: Departure,
+    pods: Sequence[PodObject],
+    list_nodes: Callable[[], Sequence[NodeObject]],
+) -> Iterator[Loss]:
+    """Yield one loss for each disk, under a name that does not depend on who uses it."""
+    users = {claim: get_workload(pod) for pod in pods for claim in drain_rules.list_claims(pod)}
+    claims = {each.name: each.claim for each in departure.pinned_volumes}
+    if bound := _read_bound_volumes(kube, users):
+        others = [each for each in list_nodes() if get_name(each) != departure.name]
+        pinned = find_pinned(bound.values(), departure.node, others)
+        claims |= {each.name: each.claim for each in pinned}
+        claims |= {get_name(each): claim for claim, each in bound.items() if is_on_local_disk(each)}
+    list_users = cache(partial(_list_users, kube))
+    for name in sorted({*claims, *departure.managed_volumes}):
+        claim = claims.get(name)
+        is_managed = name in departure.managed_volumes
+        is_mounted = claim in users and not departure.is_dead
+        flags = {"volumes": is_managed, "delete_local_volumes": is_mounted or not is_managed}
+        subject, scope = "The storage operator", ""
+        if claim:
+            # A drain that is resumed has already evicted the Pod.
+            unused = Owner(claim[0], "v1", "PersistentVolumeClaim", claim[1])
+            user = users.get(claim) or list_users(claim[0]).get(claim, unused)
+            subject, scope = str(user), format_scope(user)
+        yield Loss(
+            LossCode.OPERATOR_VOLUME if is_managed else LossCode.LOCAL_VOLUME,
+            departure.name,
+            f"volume:{format_name(name)}",
+            subject,
+            f"loses volume {name}",
+            scope=scope,
+            flags=frozenset(flag for flag, is_needed in flags.items() if is_needed),
+        )
+
+
+def _list_users(kube: Kube, namespace: str) -> dict[Claim, Owner]:
+    path = f"/api/v1/namespaces/{namespace}/pods"
+    pods = cast("list[PodObject]", kube.list_all(path, {"resourceVersion": "0"}))
+    return {claim: get_workload(pod) for pod in pods for claim in drain_rules.list_claims(pod)}
+
+
+def _read_bound_volumes(
+    kube: Kube, claims: Collection[Claim]
+) -> dict[Claim, PersistentVolumeObject]:
+    volumes = {}
+    for namespace, name in claims:
+        claim = kube.get(f"/api/v1/namespaces/{namespace}/persistentvolumeclaims/{name}") or {}
+        volume_name = (claim.get("spec") or {}).get("volumeName")
+        if volume_name and (volume := kube.get(f"{PERSISTENT_VOLUMES}/{volume_name}")):
+            volumes[namespace, name] = cast("PersistentVolumeObject", volume)
+    return volumes
