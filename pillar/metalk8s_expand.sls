@@ -79,7 +79,7 @@ metalk8s_expand:
         # Checks to skip on this node, in addition to those skipped on all nodes.
         skip: []
 
-  # The maximum number of hosts to prepare, or workers to deploy, at a time. A run lowers it to what the master can
+  # The maximum number of hosts to prepare, or new workers to deploy, at a time. A run lowers it to what the master can
   # handle, which is at most 11 nodes with MetalK8s's default of 12 worker_threads.
   max_parallel: 10
   # Timeout in seconds for deploying one node.

@@ -174,9 +174,6 @@ MEANINGS = {
     "eviction-not-allowed": (
         "The drain found Pods whose loss is not accepted, or not in the approved plan."
     ),
-    "evicts-pods": (
-        "The run will stop these Pods on the node, possibly regardless of their disruption budgets."
-    ),
     "extension-not-synced": "The master's synced modules lack the extension. Run `install` again.",
     "file-server-unreadable": "The Salt master's file server cannot be read.",
     "filesystem-noexec": (

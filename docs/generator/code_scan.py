@@ -122,7 +122,7 @@ def _list_branches(value: ast.expr) -> list[ast.expr]:
 def _passes_code_on(value: ast.expr) -> bool:
     """Return whether an expression reads one of the places that the scan covers."""
     match value:
-        case ast.Attribute(ast.Name(enum)) if enum.endswith("Code"):
+        case ast.Attribute(ast.Name(enum)) | ast.Call(ast.Name(enum)) if enum.endswith("Code"):
             return True
         case ast.Name(name) | ast.Attribute(_, name):
             return bool(_CODE_NAME.fullmatch(name))

@@ -104,6 +104,8 @@ def plan(
     max_parallel=None,
     redeploy=False,
     verbose=False,
+    accept_loss=None,
+    drain_timeout_s=600,
     **kwargs,
 ):
     """
@@ -112,8 +114,8 @@ def plan(
     Returns ``waves`` (which nodes are deployed, and how many at a time), ``control_plane`` and
     ``workers`` (for each node: its steps and their reasons, its current state, how it differs from
     the declaration, and why it is rejected, if it is), ``unchanged``, ``warnings`` with
-    ``warning_details``, the plan's ``digest``, and ``refusal`` (the error that would prevent
-    ``expand``, or None). Exits with that error's code, or 0.
+    ``warning_details``, ``accepted_losses``, the plan's ``digest``, and ``refusal`` (the error that
+    would prevent ``expand``, or None). Exits with that error's code, or 0.
 
     nodes
         Node names or globs, as a list or comma-separated. Defaults to all declared nodes.
@@ -130,6 +132,10 @@ def plan(
     verbose
         Also print the reason for every step and every field of each new Node, even if that takes
         more than one screen. The JSON always has all of this.
+    accept_loss
+        What a drain may lose. See ``expand``.
+    drain_timeout_s
+        Seconds to wait for a drain. See ``expand``.
     kwargs
         The declaration of a single node that is not in the pillar: ``profile``, ``address``,
         ``ssh``, … Do not confuse ``profile`` with ``profiles``, which selects declared nodes.
@@ -171,7 +177,7 @@ def manifest(node, **kwargs):
 def register(node, dry_run=False, **kwargs):
     """
     Create a node's Node object, cordoned, or patch the fields that differ from the declaration.
-    Returns the changes.
+    Returns the changes. Exits with 5 if they would stop Pods, which only ``expand`` can drain.
 
     node
         Name of the node.
@@ -307,6 +313,8 @@ def add_node(
     redeploy=False,
     confirm=False,
     verbose=False,
+    accept_loss=None,
+    drain_timeout_s=600,
     **kwargs,
 ):
     """
@@ -329,6 +337,10 @@ def add_node(
         Show the plan and ask for confirmation first. See ``expand``.
     verbose
         With ``dry_run`` or ``confirm``, print every detail of the plan. See ``plan``.
+    accept_loss
+        What a drain may lose. See ``expand``.
+    drain_timeout_s
+        Seconds to wait for a drain. See ``expand``.
     kwargs
         The node's declaration, if it is not in the pillar: ``profile``, ``address``, ``ssh``, …
 
@@ -403,6 +415,8 @@ def expand(
     redeploy=False,
     confirm=False,
     verbose=False,
+    accept_loss=None,
+    drain_timeout_s=600,
 ):
     """
     Add and verify every declared node that is not in the cluster yet, or only the selected ones.
@@ -427,6 +441,7 @@ def expand(
         Maximum number of workers to deploy at a time, from 1 to 100. Overrides the declaration for
         this run. It is lowered to what the master can handle, which is at most 11 nodes with
         MetalK8s's default ``worker_threads``. Control-plane nodes are deployed one at a time.
+        So are nodes that are in service, unless you pass this argument.
     dry_run
         Show what would be done, without changing anything or taking the lock. Returns the same as
         ``plan``, with ``preflight`` (the results of the host checks) and ``refusal`` (the error
@@ -442,6 +457,12 @@ def expand(
         prompt with ``dry_run`` or when there is nothing to do.
     verbose
         With ``dry_run`` or ``confirm``, print every detail of the plan. See ``plan``.
+    accept_loss
+        What may be lost if new labels or taints displace Pods: namespaces, globs, or the names that
+        a refusal prints, as a list or separated by commas.
+    drain_timeout_s
+        Seconds to wait for each node's displaced Pods to be evicted, as their disruption budgets
+        allow, and then again for their workloads to recover.
 
     CLI Example:
 

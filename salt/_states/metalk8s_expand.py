@@ -29,7 +29,7 @@ def expanded(name, dry_run=False, **kwargs):
     dry_run
         Show what would be done, as test=True does.
     kwargs
-        The arguments of the runner's ``expand``, such as ``nodes`` and ``max_parallel``.
+        The arguments of the runner's ``expand``, such as ``nodes`` and ``accept_loss``.
 
     .. code-block:: yaml
 
@@ -53,8 +53,9 @@ def added(name, dry_run=False, **kwargs):
     kwargs
         The arguments of the runner's ``add_node``: ``probe`` (run a test Pod on the node), ``plan``
         (the hash that the runner's ``plan`` returned; the state fails if the planned changes differ
-        from those) and ``wait_s`` (seconds to wait for the cluster-wide lock). For a node that the
-        pillar does not list, also its settings: ``profile``, ``address``, ``ssh``, …
+        from those), ``wait_s`` (seconds to wait for the cluster-wide lock), ``accept_loss`` and
+        ``drain_timeout_s``. For a node that the pillar does not list, also its settings:
+        ``profile``, ``address``, ``ssh``, …
 
     .. code-block:: yaml
 

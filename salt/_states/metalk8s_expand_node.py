@@ -23,7 +23,7 @@ def __virtual__():
 def registered(name):
     """
     Ensure that the Node object exists and matches the node's entry in the pillar. A new Node is
-    created cordoned.
+    created cordoned. A change that would stop Pods fails the state.
 
     name
         Name of a node that the pillar declares.

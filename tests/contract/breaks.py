@@ -9,10 +9,18 @@ from fnmatch import fnmatchcase
 # "error_codes drain-timeout", "plan redeploy_*" or "result remove_node .blocked_pods".
 # Each needs an upgrade step in the changelog. Empty the list when you record a release.
 BREAKS: list[str] = [
-    # The Pods of a deleted Node are drained, and working nodes are redeployed one at a time.
+    # These plans have gained a drain, or redeploy one node at a time.
     "plan remove_deleted_master_that_is_declared_as_a_worker",
     "plan replace_deleted_worker",
+    "plan taint_worker",
     "plan redeploy_two_nodes",
+    # Losses are refused or accepted, and no longer warnings.
+    "error_codes deployment-drains-nodes",
+    "error_codes evicts-pods",
+    "error_codes last-registry-node",
+    "error_codes pods-unschedulable",
+    "error_codes taints-not-kept",
+    "error_codes workload-starting",
 ]
 
 

@@ -177,7 +177,7 @@ def list_blocked_pods():
 
 
 @keeps(worker_added)
-def test_plan_warns_about_the_pod_that_needs_a_removed_label():
+def test_removed_label_needs_consent_for_the_pod_that_selects_it():
     declaration = on("bootstrap", "cat", PILLAR).stdout
     try:
         entry = {"profile": "worker", "address": ADDRESSES[NODE], "labels": {"disk": "ssd"}}
@@ -188,10 +188,18 @@ def test_plan_warns_about_the_pod_that_needs_a_removed_label():
         on("bootstrap", "tee", PILLAR, stdin=declaration)
 
     try:
-        plan = run_successfully("plan", NODE)
+        code, plan, _ = runner("plan", NODE)
+        rows = plan["refusal"]["problem_details"]
+        assert (code, [row["code"] for row in rows]) == (5, ["workload-will-not-return"])
+        assert runner("register", NODE)[0] == 5
 
-        assert "default/picky-" in list_messages(plan, "evicts-pods")[0]["message"]
-        assert "default/picky-" in list_messages(plan, "pods-unschedulable")[0]["message"]
+        report = run_successfully("expand", NODE, "accept_loss=default/picky")
+
+        assert [loss["name"] for loss in report["accepted_losses"]] == ["default/picky"]
+        assert [pod["status"]["phase"] for pod in workloads.list_pods()] == ["Pending"]
+        node = get("node", NODE)
+        assert "disk" not in node["metadata"]["labels"]
+        assert not node["spec"].get("unschedulable")
     finally:
         workloads.delete_all()
         run_successfully("expand", NODE)

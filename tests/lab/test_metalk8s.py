@@ -63,7 +63,6 @@ PREPARATION_STEPS = ("Deploy salt-minion on a new node", "Reconfigure salt-minio
 STEPS = (
     "Refresh the mine",
     "Cordon the node",
-    "Drain the node",
     "Install etcd node",
     "Register the node into etcd cluster",
     "Run the highstate",

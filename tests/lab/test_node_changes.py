@@ -14,7 +14,7 @@ import pytest
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from tests.lab import writer
 from tests.lab.clusters import STANDALONE, runs_on
-from tests.lab.drain_workloads import LABEL, workload
+from tests.lab.drain_workloads import LABEL, create, pod_template, workload
 from tests.lab.hosts import (
     PILLAR,
     PYTHON,
@@ -155,6 +155,23 @@ def pods_keep_running():
 
 
 @contextmanager
+def bare_pod_keeps_its_file(node):
+    spec = pod_template("bare", nodeSelector={"kubernetes.io/hostname": node})["spec"]
+    spec["volumes"] = [{"name": "scratch", "emptyDir": {}}]
+    spec["containers"][0]["volumeMounts"] = [{"name": "scratch", "mountPath": "/scratch"}]
+    create({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "bare"}, "spec": spec})
+    kubectl("wait", "pod/bare", "--for=condition=Ready", "--timeout=120s")
+    uid = get("pod", "bare")["metadata"]["uid"]
+    path = f"/var/lib/kubelet/pods/{uid}/volumes/kubernetes.io~empty-dir/scratch/file"
+    on(node, "tee", path, stdin="kept")
+    yield
+    metadata = get("pod", "bare")["metadata"]
+    assert (metadata["uid"], metadata.get("deletionTimestamp")) == (uid, None)
+    assert on(node, "cat", path).stdout == "kept"
+    kubectl("delete", "pod", "bare")
+
+
+@contextmanager
 def failing_etcd_role():
     pattern = "/srv/scality/*/salt/metalk8s/roles/etcd/init.sls"
     [path] = on("bootstrap", "sh", "-c", f"ls {pattern}").stdout.split()
@@ -233,8 +250,10 @@ def test_worker_gains_the_infra_role_only_with_redeploy():
     assert "expand infra-1 redeploy=True" in json.dumps(result)
     assert read_roles("infra-1") == {"node"}
 
-    with pods_keep_running():
-        run_successfully("expand", "infra-1", "redeploy=True")
+    # The second time, there is no role to add.
+    with pods_keep_running(), bare_pod_keeps_its_file("infra-1"):
+        for _ in range(2):
+            run_successfully("expand", "infra-1", "redeploy=True")
 
     assert_node_works("infra-1", {"node", "infra"})
     assert read_identities() == before

@@ -123,6 +123,9 @@ def compare(request, suggestion):
     ):
         applies = function != "plan" or option == "max_parallel"
         applies &= option != "max_parallel" or len(list_names(suggestion)) != 1
+        # A command that only finishes one node's update asks for any consent again.
+        is_update = function in ("expand", "add_node") and "accept_loss" not in keywords
+        applies &= not is_update or option not in ("accept_loss", "drain_timeout_s")
         # The same nodes can be given without their keyword.
         applies &= option != "nodes" or list_names(suggestion) != list_names(request)
         # A further loss is added to those that are accepted already.

@@ -451,6 +451,13 @@ def taint_worker(cluster):
     return "expand"
 
 
+@situation
+def taint_worker_with_data(cluster):
+    cluster.replica_sets.start("cache", "w-1", volumes=[EMPTY])
+    cluster.declare_like("w-1", "w-1", profile="tainted-worker")
+    return "expand w-1 accept_loss=ns/cache:data"
+
+
 def _replace(cluster, old="cp-1", new="cp-1", host="live", **declaration):
     """``host`` is "live", "off", "reinstalled", or "reimaged", which keeps the machine ID."""
     if host == "off":

@@ -209,7 +209,7 @@ class Workloads:
 
 def _accepts_pods(node):
     """The Pods tolerate the NoSchedule taints of the roles."""
-    is_ready = bool(node.get("status")) and node["status"]["conditions"][0]["status"] == "True"
+    is_ready = {"type": "Ready", "status": "True"} in node.get("status", {}).get("conditions", ())
     return is_ready and not node["spec"].get("unschedulable") and not _list_evicting_taints(node)
 
 

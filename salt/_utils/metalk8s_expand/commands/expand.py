@@ -40,6 +40,7 @@ def plan(ctx: CommandContext, arguments: Mapping[str, Any]) -> Result:
         lambda: validate_flags(preflight=preflight), lambda: parse_options(ExpandOptions, arguments)
     )
     settings, _ = ctx.resolve(request)
+    options = replace(options, dry_run=True)
     preview = preview_expansion(
         ctx.cluster, settings, request, options, ctx.clock, ctx.progress, preflight
     )

@@ -15,7 +15,7 @@ from metalk8s_expand.cluster.config import settings as config_settings
 from metalk8s_expand.cluster.config.arguments import Names
 from metalk8s_expand.cluster.hosts import prepared_hosts
 from metalk8s_expand.cluster.nodes import termination
-from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED, build_manifest, find_drift
+from metalk8s_expand.cluster.nodes.manifest import build_manifest
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.operations.expansion.planning.host_conflicts import find_unwiped_hosts
 from metalk8s_expand.operations.expansion.request import build_single_node_request
@@ -26,7 +26,6 @@ from metalk8s_expand.operations.registration.description import (
     describe_nodes,
     select_names,
 )
-from metalk8s_expand.operations.registration.evictions import PlannedUpdate, predict_evictions
 from metalk8s_expand.platform.errors import ConflictError, raise_if_error
 from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.problems import label_with_node, serialize_details, serialize_texts
@@ -63,7 +62,7 @@ def register(
     """Create or patch a node's Node object, and return the changes.
 
     With ``dry_run``, nothing is written. Raises ConflictError if the existing Node must not be
-    changed, for example because the roles of a deployed node would change.
+    changed, for example because the roles of a deployed node would change, or Pods would stop.
     """
     arguments.validate_flags(dry_run=dry_run)
     settings, _ = ctx.resolve(build_single_node_request(name, overrides))
@@ -79,11 +78,6 @@ def register(
         raise build_rejection(build_command("plan", name), ConflictError, name, [blocker])
     node_registration.ensure_only_host(ctx.cluster, node, node_obj)
     is_proxy_stale = node_registration.may_have_stale_proxy(ctx.cluster, name, node_obj)
-    warnings = []
-    if node_obj is not None:
-        drift = find_drift(node, node_obj, observation.owned.get(name, NOTHING_OWNED))
-        updates = [PlannedUpdate(node, drift)]
-        warnings = predict_evictions(kube, updates, {name: node_obj}, ctx.clock)
     changes = node_registration.register(kube, node, test=dry_run, is_proxy_stale=is_proxy_stale)
     result: Result = {"node": name, "changes": changes}
     if node.is_master and prepared_hosts.read(ctx.cluster, observation.nodes, [name]):
@@ -92,8 +86,7 @@ def register(
             " list it as one; deploy it now: ",
             node.command(),
         )
-        warnings.append(label_with_node("prepared-master-registered", name, message))
-    if warnings:
+        warnings = [label_with_node("prepared-master-registered", name, message)]
         result["warnings"] = serialize_texts(warnings)
         result["warning_details"] = serialize_details(warnings)
     if dry_run:

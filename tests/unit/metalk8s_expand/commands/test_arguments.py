@@ -178,6 +178,8 @@ class TestSavedPlan:
             "max_parallel": 3,
             "declaration": {},
             "redeploy": False,
+            "accept_loss": None,
+            "drain_timeout_s": 600.0,
         }
 
 

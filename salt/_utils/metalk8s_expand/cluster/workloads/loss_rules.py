@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from metalk8s_expand.cluster.nodes import drain_rules
 from metalk8s_expand.cluster.nodes.termination import is_terminating
@@ -16,7 +15,7 @@ from metalk8s_expand.cluster.workloads.losses import (
     format_scope,
 )
 from metalk8s_expand.cluster.workloads.volumes import PinnedVolume
-from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_name
+from metalk8s_expand.platform.kubernetes.metadata import JsonMapping, get_annotations, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject, PodVolume
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -27,8 +26,6 @@ INDEX_FAILURES = "batch.kubernetes.io/job-index-failure-count"
 _DATALESS_TYPES = ("Socket", "CharDevice")
 # An evicted container ends on SIGKILL or on SIGTERM.
 _EVICTION_EXIT_CODES = (137, 143)
-
-Json = Mapping[str, Any]
 
 
 @dataclass(frozen=True)
@@ -92,7 +89,7 @@ def _writes_to_host(pod: PodObject, volume: PodVolume) -> bool:
     )
 
 
-def fails_job(job: Json, pods: Sequence[PodObject], evicted_count: int = 0) -> bool:
+def fails_job(job: JsonMapping, pods: Sequence[PodObject], evicted_count: int = 0) -> bool:
     """Return whether evicting these Pods of a Job, after so many others, fails it or an index."""
     spec = job.get("spec") or {}
     actions = _list_policy_actions(spec)
@@ -107,7 +104,7 @@ def fails_job(job: Json, pods: Sequence[PodObject], evicted_count: int = 0) -> b
     return "backoffLimit" in spec and failed > spec["backoffLimit"]
 
 
-def _list_policy_actions(spec: Json) -> set[str]:
+def _list_policy_actions(spec: JsonMapping) -> set[str]:
     """Return what the Job's ``podFailurePolicy`` may do about an evicted Pod."""
     rules = (spec.get("podFailurePolicy") or {}).get("rules") or ()
     return {
@@ -116,7 +113,7 @@ def _list_policy_actions(spec: Json) -> set[str]:
     }
 
 
-def _matches_eviction(rule: Json, exit_code: int) -> bool:
+def _matches_eviction(rule: JsonMapping, exit_code: int) -> bool:
     if requirement := rule.get("onExitCodes"):
         return (exit_code in requirement["values"]) is (requirement["operator"] == "In")
     return any(

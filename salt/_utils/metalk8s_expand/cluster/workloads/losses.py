@@ -76,7 +76,7 @@ class Loss:
 
     def as_dict(self) -> LossData:
         return {
-            "code": self.code.value,
+            "code": str(self.code),
             "node": self.node,
             "name": self.name,
             "subject": self.subject,
@@ -157,10 +157,10 @@ def describe_losses(losses: Iterable[Loss]) -> list[Problem]:
         details = {loss.what: loss.detail for loss in group}
         plain = ", ".join(what for what in details if not details[what]).replace(", loses ", ", ")
         parts = [plain, *(Hint(what, ": ", detail) for what, detail in details.items() if detail)]
-        code = min((loss.code for loss in group), key=list(LossCode).index)
+        first = min(group, key=lambda loss: list(LossCode).index(loss.code))
         nodes = {loss.node for loss in group}
         node = nodes.pop() if len(nodes) == 1 else None
-        rows.append(Problem(code.value, Hint(f"{subject} ", join_hints(parts)), node))
+        rows.append(Problem(first.code, Hint(f"{subject} ", join_hints(parts)), node))
     return rows
 
 

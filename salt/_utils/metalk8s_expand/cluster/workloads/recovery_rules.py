@@ -10,7 +10,7 @@ import json
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypedDict
+from typing import NamedTuple, TypedDict
 
 from metalk8s_expand.cluster.nodes import cordon
 from metalk8s_expand.cluster.nodes.drain_rules import Owner, get_pod_identity, has_finished
@@ -24,7 +24,7 @@ from metalk8s_expand.cluster.workloads.losses import (
     format_scope,
 )
 from metalk8s_expand.cluster.workloads.replicas import explain_pod, is_ready, is_up, quote
-from metalk8s_expand.platform.kubernetes.metadata import get_annotations
+from metalk8s_expand.platform.kubernetes.metadata import JsonMapping, get_annotations
 from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.sanitize import sanitize
@@ -35,8 +35,6 @@ DISTURBANCE_ANNOTATION = "metalk8s-expand.scality.com/evicted"
 # The conditions with which controllers say that they cannot create or run a Pod.
 _FAILURE_CONDITIONS = ("ReplicaFailure", "Failed", "FailureTarget", "Degraded", "Stalled")
 _NAMESPACE = re.compile(r"[a-z0-9-]+")
-
-Json = Mapping[str, Any]
 
 
 class UnrecoveredWorkloadData(TypedDict):
@@ -103,14 +101,14 @@ def is_working(pod: PodObject) -> bool:
     return is_up(pod) or _has_succeeded(pod)
 
 
-def is_short(baseline: Baseline, pods: Sequence[PodObject], owner: Json) -> bool:
+def is_short(baseline: Baseline, pods: Sequence[PodObject], owner: JsonMapping) -> bool:
     needed = baseline.working
     if (wanted := _count_wanted(owner)) is not None:
         needed = min(needed, wanted + sum(map(_has_succeeded, pods)))
     return sum(map(is_working, pods)) < needed
 
 
-def _count_wanted(owner: Json) -> int | None:
+def _count_wanted(owner: JsonMapping) -> int | None:
     spec, status = _get_mapping(owner, "spec"), _get_mapping(owner, "status")
     is_complete = any(each["type"] == "Complete" for each in _list_true_conditions(owner))
     if is_complete or spec.get("suspend"):
@@ -123,7 +121,9 @@ def _count_wanted(owner: Json) -> int | None:
     return spec["replicas"] if isinstance(spec.get("replicas"), int) else None
 
 
-def explain_shortage(pods: Sequence[PodObject], owner: Json, warnings: Mapping[str, Json]) -> str:
+def explain_shortage(
+    pods: Sequence[PodObject], owner: JsonMapping, warnings: Mapping[str, JsonMapping]
+) -> str:
     """Return why a workload lacks Pods. ``warnings`` has the latest Warning event of each UID."""
     for condition in _list_true_conditions(owner):
         if condition["type"] in _FAILURE_CONDITIONS:
@@ -159,12 +159,12 @@ def _has_succeeded(pod: PodObject) -> bool:
     return (pod.get("status") or {}).get("phase") == "Succeeded" and not is_terminating(pod)
 
 
-def _get_mapping(owner: Json, key: str) -> Json:
+def _get_mapping(owner: JsonMapping, key: str) -> JsonMapping:
     value = owner.get(key)
     return value if isinstance(value, dict) else {}
 
 
-def _list_true_conditions(owner: Json) -> list[Json]:
+def _list_true_conditions(owner: JsonMapping) -> list[JsonMapping]:
     conditions = _get_mapping(owner, "status").get("conditions")
     return [
         each

@@ -20,6 +20,7 @@ from metalk8s_expand.cluster.nodes.cordon import (
     is_cordoned_by_us,
 )
 from metalk8s_expand.cluster.nodes.termination import is_terminating
+from metalk8s_expand.cluster.workloads.recovery_rules import DISTURBANCE_ANNOTATION
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.platform.clock import Task, Wait, retry
@@ -101,11 +102,13 @@ def _claim(expansion: Expansion, node_obj: NodeObject, must_cordon: bool) -> Non
     deploys = expansion.plans[metadata["name"]].has_step(StepName.DEPLOY)
     if is_cordoned(node_obj) and not (deploys and is_cordoned_by_deployment(node_obj)):
         return
-    annotations = {CORDON_ANNOTATION: UNTIL_VERIFIED}
+    annotations: dict[str, str | None] = {CORDON_ANNOTATION: UNTIL_VERIFIED}
     patch: JsonObject = {"metadata": {"uid": metadata["uid"], "annotations": annotations}}
     if must_cordon and not is_cordoned(node_obj):
         # If an operator has just cordoned it, writing the same value leaves them its manager.
         patch["spec"] = {"unschedulable": True}
+        # The record of a drain that the operator has called off must not apply again.
+        annotations[DISTURBANCE_ANNOTATION] = None
     elif has_claimed_cordon(node_obj):
         return
     expansion.run.lock.check()

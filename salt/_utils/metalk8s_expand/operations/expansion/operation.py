@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from metalk8s_expand.cluster.config.settings import Settings
-from metalk8s_expand.cluster.nodes import termination
+from metalk8s_expand.cluster.nodes import drain_rules, termination
 from metalk8s_expand.cluster.nodes.heartbeats import HeartbeatWatch, watch_heartbeats
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide import running_operations
@@ -21,6 +21,7 @@ from metalk8s_expand.operations.pod_test.runner import PodTest
 from metalk8s_expand.operations.preflight.checks.facts import HostFacts
 from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.platform.errors import DeployError, ExpandError, PreflightError
+from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
 from metalk8s_expand.platform.salt.states.orchestrations import Orchestrations
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import Operation
@@ -62,6 +63,8 @@ class Expansion(Operation):
     unverified: set[str] = field(default_factory=set)
     # Nodes that keep an operator's cordon.
     cordoned: set[str | None] = field(default_factory=set)
+    # The whole plan, once its execution has begun.
+    plan: Plan = field(default_factory=Plan)
     # Nodes whose last step has succeeded.
     finished: set[str] = field(default_factory=set)
     # The plans that have been passed to the scheduler so far.
@@ -117,6 +120,21 @@ class Expansion(Operation):
     @cached_property
     def uses_pod_subnets(self) -> bool:
         return pod_subnets.are_used(self.run.cluster.kube)
+
+    @cached_property
+    def future_nodes(self) -> list[NodeObject]:
+        """The drains come last, so one list serves them all."""
+        return self.run.cluster.kube.nodes()
+
+    def may_stop(self, pod: PodObject) -> bool:
+        """Return whether a Pod is one that its node's drain could not keep away."""
+        if not self.plans[pod["spec"]["nodeName"]].has_step(StepName.DRAIN):
+            return False
+        return (
+            bool(drain_rules.select_daemon_set_pods([pod]))
+            or drain_rules.tolerates_cordon(pod)
+            or self.run.workloads.is_given_up(drain_rules.get_workload(pod))
+        )
 
     def is_prepared(self, name: str) -> bool:
         return self.plans[name].is_prepared or name in self.prepared

@@ -16,7 +16,14 @@ from metalk8s_expand.cluster.config.selection import Selection
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.hints import Command, build_command
-from metalk8s_expand.runs.options import collect_arguments, option, parse_options
+from metalk8s_expand.runs.options import (
+    DRAIN_TIMEOUT_S,
+    collect_arguments,
+    option,
+    parse_losses,
+    parse_options,
+    parse_timeout,
+)
 
 
 def _validate_max_parallel(_name: str, value: object) -> object:
@@ -32,6 +39,8 @@ class PlanOptions:
     max_parallel: object = option(None, _validate_max_parallel)
     # Deploy nodes again even if they are already up to date.
     redeploy: bool = False
+    accept_loss: str | None = option(None, parse_losses)
+    drain_timeout_s: float = option(DRAIN_TIMEOUT_S, parse_timeout)
 
 
 @dataclass(frozen=True)

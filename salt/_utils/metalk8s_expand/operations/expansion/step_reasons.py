@@ -6,6 +6,7 @@ needed.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from metalk8s_expand.cluster.nodes import health
@@ -14,8 +15,9 @@ from metalk8s_expand.cluster.nodes.cordon import (
     has_claimed_cordon,
     is_cordoned_by_us,
 )
+from metalk8s_expand.operations.registration.evictions import describe_displaced
 from metalk8s_expand.platform.hints import Text
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
 from metalk8s_expand.platform.problems import Problem
 
 NEVER_DEPLOYED = "it was never deployed"
@@ -70,10 +72,20 @@ class DeclaredNode:
     change_count: int
     # None if the node was not examined. A deployed node then counts as unhealthy.
     condition: NodeDiagnosis | None
+    # The Pods that those differences would stop, or None if it needs no drain.
+    displaced: Sequence[PodObject] | None = None
 
     @property
     def role_change(self) -> RoleChange:
         return self.condition.role_change if self.condition else RoleChange()
+
+
+def reason_to_drain(node: DeclaredNode) -> str | None:
+    if node.displaced is None:
+        return None
+    if node.displaced:
+        return describe_displaced(node.displaced)
+    return "an earlier run has not finished its drain"
 
 
 def reason_to_revert_roles(node: DeclaredNode) -> str | None:
@@ -130,6 +142,8 @@ def reason_to_uncordon(node: DeclaredNode) -> str | None:
     """
     if node.node_obj is None:
         return "a new Node is cordoned until it is verified"
+    if node.displaced is not None:
+        return "the drain cordons it, unless someone else has"
     if awaits_pod_test(node.node_obj) and not reason_to_deploy(node):
         return "it has not passed the Pod test since its deployment"
     if has_claimed_cordon(node.node_obj):

@@ -8,6 +8,7 @@ checked together beforehand.
 from __future__ import annotations
 
 from metalk8s_expand.operations.expansion import step_reasons, steps
+from metalk8s_expand.operations.expansion.drain import drain_node
 from metalk8s_expand.operations.expansion.roles.withdrawal import revert_roles
 from metalk8s_expand.operations.expansion.verify.node_verification import verify_node
 from metalk8s_expand.runs.steps import Step, StepName
@@ -42,6 +43,12 @@ EXPANSION_STEPS = (
         changes=False,
     ),
     PREPARE_STEP,
+    Step(
+        name=StepName.DRAIN,
+        purpose="the Pods that new labels or taints displace have moved, and are Ready again",
+        reason=step_reasons.reason_to_drain,
+        run=drain_node,
+    ),
     Step(
         name=StepName.REVERT_ROLES,
         purpose="half-added roles that are no longer declared are taken back",

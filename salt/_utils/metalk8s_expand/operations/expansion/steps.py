@@ -96,7 +96,12 @@ def register_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     elif expansion.plans[node.name].is_joining:
         # Its kubelet or an operator may have created it, and its labels attract workloads.
         yield from cordons.hold(expansion, node.name)
-    node_registration.register(kube, node, is_proxy_stale=node.name in expansion.returning)
+    node_registration.register(
+        kube,
+        node,
+        is_proxy_stale=node.name in expansion.returning,
+        may_stop=expansion.may_stop,
+    )
 
 
 def reconnect_minion(expansion: Expansion, node: NodeSpec) -> Task[None]:

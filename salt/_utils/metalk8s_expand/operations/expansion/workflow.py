@@ -21,8 +21,8 @@ from metalk8s_expand.operations.expansion.completion import (
     finish_run,
 )
 from metalk8s_expand.operations.expansion.operation import MINION_LOG, Expansion
-from metalk8s_expand.operations.expansion.options import ExpandOptions
-from metalk8s_expand.operations.expansion.planning import preview
+from metalk8s_expand.operations.expansion.options import ExpandOptions, build_expand_command
+from metalk8s_expand.operations.expansion.planning import drains, preview
 from metalk8s_expand.operations.expansion.planning.plan import (
     ExpansionPreview,
     Plan,
@@ -101,6 +101,8 @@ def plan_expansion(
         if select_plan:
             plan = select_plan(plan)
         raise_if_error(preview.check_plan(run.cluster, snapshot, settings, plan.without(run.busy)))
+        repeat = partial(build_expand_command, request, options)
+        raise_if_error(drains.check_consent(plan, options, repeat))
         warnings = preview.list_warnings(run.cluster, snapshot, settings, plan)
 
         cluster_before = read_cluster_state(run.cluster)
@@ -146,7 +148,7 @@ def execute_expansion(planned: PlannedExpansion) -> OperationResult:
     An error before the first change is raised. Later errors are part of the result.
     """
     expansion = planned.expansion
-    plan = planned.plan
+    plan = expansion.plan = planned.plan
     run = expansion.run
     run.ensure_not_stopped()
     for name in plan.unrecorded_successes:
@@ -160,8 +162,10 @@ def execute_expansion(planned: PlannedExpansion) -> OperationResult:
         name: url for name, url in plan.learners.items() if name not in run.busy
     }
     clean_up_learners(expansion)
+    # A node that is to be drained stays in service until its turn.
+    undrained = changing.without(changing.draining)
     expansion.unverified = {
-        each.name for each in changing.nodes if each.has_step(StepName.UNCORDON)
+        each.name for each in undrained.nodes if each.has_step(StepName.UNCORDON)
     }
     expansion.monitors_pod_network = plan.pod_network is not None
     take_snapshot_if_needed(expansion, changing)
@@ -170,13 +174,15 @@ def execute_expansion(planned: PlannedExpansion) -> OperationResult:
     run.progress.set_node_count(len(changing.nodes))
     if not plan.is_empty:
         run.journal.update_checks(due=[COREDNS])
+    run.workloads.accept(changing.accepted_losses)
     already_unready = find_unready_pods(run, changing)
 
     # Deploy last, after minions have been reconnected: a deployment may wait for every minion that
     # is down.
-    schedule(expansion, changing.without(changing.deploying))
+    schedule(expansion, undrained.without(changing.deploying))
     try:
-        canary.deploy_nodes(expansion, changing.only(changing.deploying))
+        canary.deploy_nodes(expansion, undrained.only(changing.deploying))
+        schedule(expansion, changing.only(changing.draining))
     finally:
         expansion.pod_test.delete_waiting_pair()
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, TypedDict
 
 from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.workloads.losses import describe_losses
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan, SelectPlan
 from metalk8s_expand.operations.queue.rules import Request, RequestData
 from metalk8s_expand.operations.queue.store import (
@@ -23,6 +24,7 @@ from metalk8s_expand.operations.queue.store import (
 )
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ExpandError, LockedError
+from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.kubernetes.client import Kube, LeaseClient
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.runs.locking import rules
@@ -194,6 +196,11 @@ class QueueWorker:
         """
         self._remove(plan.unchanged)
         blockers = {node_plan.name: str(node_plan.blocker) for node_plan in plan.rejected}
+        for node_plan in plan.nodes:
+            if rows := describe_losses(plan.consent.select_refused(node_plan.losses)):
+                review = plan.build_preview_command(node_plan.name)
+                message = Hint("a request cannot accept a loss: ", rows[0], "; see all: ", review)
+                blockers[node_plan.name] = str(message)
         # A removal may have deleted a request before this run took the lock.
         withdrawn = {node_plan.name for node_plan in plan.nodes} - read_requests(self.kube).keys()
         remaining = plan.without({*blockers, *withdrawn})

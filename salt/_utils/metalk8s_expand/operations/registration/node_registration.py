@@ -28,9 +28,12 @@ from metalk8s_expand.cluster.nodes.cordon import (
 )
 from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED, OwnedFields
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.workloads.recovery import PodFilter
+from metalk8s_expand.cluster.workloads.recovery_rules import DISTURBANCE_ANNOTATION
 from metalk8s_expand.deployments.health import versions
 from metalk8s_expand.operations.registration import ownership_record
 from metalk8s_expand.operations.registration.blockers import find_blocker
+from metalk8s_expand.operations.registration.evictions import SchedulingChange, describe_displaced
 from metalk8s_expand.operations.registration.ownership_record import LEGACY_CONFIG_MAP
 from metalk8s_expand.operations.registration.ownership_store import (
     migrate_legacy_records,
@@ -122,6 +125,7 @@ def register(
     test: bool = False,
     added_roles: Collection[str] = (),
     is_proxy_stale: bool = False,
+    may_stop: PodFilter = lambda pod: False,
 ) -> FieldChanges:
     """Create or patch the Node object so that it matches ``node``, and return the changes.
 
@@ -131,10 +135,11 @@ def register(
 
     Raises ConflictError if the Node is terminating, if the version or roles of a deployed Node
     would change, or if other clients keep writing it. Only ``added_roles``, which the caller is
-    about to deploy, may be new.
+    about to deploy, may be new. A change is also refused if it displaces a Pod, other than those
+    that the caller's drain had to leave and that it ``may_stop``.
     """
     changes, blocker = retry_on_conflict(
-        lambda: _try_register(kube, node, test, added_roles, is_proxy_stale),
+        lambda: _try_register(kube, node, test, added_roles, is_proxy_stale, may_stop),
         _limit_attempts(node.name),
     )
     # Raised outside the retry loop, because another attempt would not help.
@@ -146,7 +151,12 @@ def register(
 
 
 def _try_register(
-    kube: Kube, node: NodeSpec, test: bool, added_roles: Collection[str], is_proxy_stale: bool
+    kube: Kube,
+    node: NodeSpec,
+    test: bool,
+    added_roles: Collection[str],
+    is_proxy_stale: bool,
+    may_stop: PodFilter,
 ) -> tuple[FieldChanges, Problem | None]:
     """Make one attempt to create or patch the Node. With ``test``, only compare.
 
@@ -165,9 +175,12 @@ def _try_register(
         is_record_outdated = False
         blocker = None
     else:
-        changes = [asdict(change) for change in manifest.find_drift(node, node_obj, owned)]
+        drift = manifest.find_drift(node, node_obj, owned)
+        changes = [asdict(change) for change in drift]
         is_record_outdated = ownership_record.is_outdated(node, node_obj, owned)
         blocker = _find_patch_blocker(node, node_obj, changes, added_roles)
+        update = SchedulingChange.create(node, node_obj, drift)
+        blocker = blocker or _explain_displacement(kube, node, update, may_stop)
         if manifest.is_self_registered(node_obj) and not is_cordoned(node_obj):
             changes.append(asdict(manifest.Change("spec.unschedulable", None, "true")))
     if is_proxy_stale:
@@ -189,6 +202,14 @@ def _find_patch_blocker(
         # The components that run on the node depend on its roles.
         blocker = find_blocker(node, node_obj, changing_roles=added_roles)
     return blocker or versions.explain_relabeling(node, node_obj)
+
+
+def _explain_displacement(
+    kube: Kube, node: NodeSpec, update: SchedulingChange, may_stop: PodFilter
+) -> Problem | None:
+    if pods := [pod for pod in update.find_displaced(kube.list_cached_pods) if not may_stop(pod)]:
+        return to_problem(Hint(describe_displaced(pods), "; to drain them first: ", node.command()))
+    return None
 
 
 def withdraw_roles(
@@ -256,7 +277,7 @@ def uncordon(kube: Kube, name: str, test: bool = False, declared: NodeSpec | Non
             patch: JsonObject = {
                 "metadata": {
                     **_build_preconditions(node_obj),
-                    "annotations": {CORDON_ANNOTATION: None},
+                    "annotations": {CORDON_ANNOTATION: None, DISTURBANCE_ANNOTATION: None},
                     "labels": {manifest.EXCLUDE_DISRUPTION_LABEL: None},
                 }
             }

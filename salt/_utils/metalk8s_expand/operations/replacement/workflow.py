@@ -163,7 +163,7 @@ def _add(
     snapshot: Mapping[str, Any] | None = None,
 ) -> OperationResult:
     run.ensure_can_continue(f"adding {plan.request.new}")
-    options = ExpandOptions(probe=plan.request.options.probe)
+    options = ExpandOptions(probe=plan.request.options.probe, plan=plan.request.options.plan)
     adopt = partial(expansion_workflow.adopt_preview, run, settings, options, plan.addition)
     planned = retry_until(_build_wait(plan), adopt, run.clock)
     planned.expansion.snapshot = snapshot

@@ -861,11 +861,10 @@ class TestPreparation:
             for (sls, name), options in scenario.jobs.pillars.items()
             if sls == DEPLOYMENT
         }
-        shared = {"epoch": 41, "skip_draining": True}
         assert options == {
-            "cp-1": {"node_name": "cp-1", **shared, "prepared": True},
-            "w-1": {"node_name": "w-1", **shared, "prepared": True},
-            "w-2": {"node_name": "w-2", **shared},
+            "cp-1": {"node_name": "cp-1", "epoch": 41, "prepared": True},
+            "w-1": {"node_name": "w-1", "epoch": 41, "prepared": True},
+            "w-2": {"node_name": "w-2", "epoch": 41, "skip_draining": True},
         }
         assert scenario.jobs.pillars[PREPARATION, "w-1"] == {"node_name": "w-1", "epoch": 41}
 

@@ -10,6 +10,7 @@ from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.health import is_deployed
 from metalk8s_expand.cluster.nodes.manifest import OwnedFields
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.workloads.recovery_rules import load_disturbance
 from metalk8s_expand.deployments.interface.traits import Traits
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.expansion.step_reasons import (
@@ -19,7 +20,8 @@ from metalk8s_expand.operations.expansion.step_reasons import (
 )
 from metalk8s_expand.operations.expansion.step_table import EXPANSION_STEPS, PREPARE_STEP
 from metalk8s_expand.operations.registration.blockers import find_blocker
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.operations.registration.evictions import ListPods, SchedulingChange
+from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
 from metalk8s_expand.runs.steps import PlannedStep, select_steps
 
 
@@ -30,6 +32,7 @@ def build_plan(
     conditions: Mapping[str, NodeDiagnosis] | None = None,
     owned: Mapping[str, OwnedFields] | None = None,
     get_traits: Callable[[NodeSpec], Traits] = lambda node: Traits(),
+    list_pods: ListPods = lambda name: (),
 ) -> Plan:
     """Return the plan for the named nodes, or for all declared nodes if ``names`` is None.
 
@@ -50,6 +53,7 @@ def build_plan(
             conditions.get(node.name),
             owned.get(node.name, manifest.NOTHING_OWNED),
             get_traits,
+            list_pods,
         )
         skipped_checks = tuple(sorted(settings.get_skipped_checks(node.name)))
         node_plans.append(replace(node_plan, skipped_checks=skipped_checks))
@@ -73,6 +77,7 @@ def build_node_plan(
     condition: NodeDiagnosis | None = None,
     owned: OwnedFields = manifest.NOTHING_OWNED,
     get_traits: Callable[[NodeSpec], Traits] = lambda node: Traits(),
+    list_pods: ListPods = lambda name: (),
 ) -> NodePlan:
     """Return the steps that one node needs, or the reason why the run must reject it.
 
@@ -89,7 +94,9 @@ def build_node_plan(
     if blocker:
         return NodePlan(node, changes=changes, blocker=blocker, role_change=role_change)
 
-    declared_node = DeclaredNode(node_obj, len(changes), condition)
+    update = SchedulingChange.create(node, node_obj, changes) if node_obj else None
+    displaced = _plan_drain(update, list_pods) if update else None
+    declared_node = DeclaredNode(node_obj, len(changes), condition, displaced)
     if node_obj is not None and reason_to_deploy(declared_node):
         # The deployment must log in exactly as the preflight has, which also shows that this works.
         node = replace(node, omitted_ssh=frozenset())
@@ -99,6 +106,8 @@ def build_node_plan(
         node,
         steps=select_steps(EXPANSION_STEPS, declared_node),
         changes=changes,
+        update=update,
+        displaced=displaced or (),
         problems=diagnosis.problems,
         is_registered=node_obj is not None,
         is_deployed=node_obj is not None and is_deployed(node_obj),
@@ -109,6 +118,13 @@ def build_node_plan(
         and not role_change.new_roles,
         role_change=role_change,
     )
+
+
+def _plan_drain(update: SchedulingChange, list_pods: ListPods) -> list[PodObject] | None:
+    """Return the Pods to drain, or None. An unfinished drain may have none left."""
+    displaced = update.find_displaced(list_pods)
+    is_resumed = update.may_displace and load_disturbance(update.before)
+    return displaced if displaced or is_resumed else None
 
 
 def add_prepare_step(node_plan: NodePlan, reason: str) -> NodePlan:

@@ -18,6 +18,7 @@ from typing import Any, ClassVar, cast
 from metalk8s_expand.cluster.nodes.manifest import Change
 from metalk8s_expand.cluster.nodes.roles import MASTER, format_label_key
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.workloads.losses import Consent, Loss, find_unapproved
 from metalk8s_expand.deployments.health.pod_network import PodNetworkStatus
 from metalk8s_expand.deployments.interface.traits import Adjustments, EtcdJoin, Traits
 from metalk8s_expand.operations.expansion.planning.identity import (
@@ -28,6 +29,7 @@ from metalk8s_expand.operations.expansion.planning.identity import (
 from metalk8s_expand.operations.expansion.planning.schema import (
     CONTROL_PLANE_WAVE,
     DELAYED_WORKER_WAVE,
+    DRAINED_WAVE,
     WORKER_WAVE,
     WORKING_WAVE,
     ChangeData,
@@ -42,10 +44,13 @@ from metalk8s_expand.operations.expansion.planning.schema import (
 from metalk8s_expand.operations.expansion.step_reasons import RoleChange
 from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.operations.registration.blockers import REDEPLOY_REQUIRED_CODE
+from metalk8s_expand.operations.registration.evictions import SchedulingChange
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, SettingsError
 from metalk8s_expand.platform.hints import Command, Hint, Text, build_command, serialize_commands
+from metalk8s_expand.platform.kubernetes.types import PodObject
 from metalk8s_expand.platform.problems import Problem, serialize_texts, to_problem
+from metalk8s_expand.runs.options import DRAIN_TIMEOUT_S
 from metalk8s_expand.runs.plans import build_rejection, compute_digest
 from metalk8s_expand.runs.steps import PlannedStep, Step, StepName
 from metalk8s_expand.runs.unfinished_removals import Removals
@@ -60,6 +65,11 @@ class NodePlan:
     steps: tuple[PlannedStep, ...] = ()
     # The fields in which the Node differs from its declaration.
     changes: tuple[Change, ...] = ()
+    # What those changes do to an existing Node, and the Pods that they would stop.
+    update: SchedulingChange | None = None
+    displaced: Sequence[PodObject] = ()
+    # What their eviction would lose, whether or not the operator accepts that.
+    losses: Sequence[Loss] = ()
     # Why the run cannot add or repair the node, if that is the case. The node is then rejected.
     blocker: Problem | None = None
     # The preflight checks to skip on this node.
@@ -134,7 +144,8 @@ class NodePlan:
 
     @property
     def disturbs_working_node(self) -> bool:
-        return self.has_step(StepName.DEPLOY) and not self.is_joining
+        is_redeployed = self.has_step(StepName.DEPLOY) and not self.is_joining
+        return is_redeployed or self.has_step(StepName.DRAIN)
 
     @property
     def deploys_etcd(self) -> bool:
@@ -203,7 +214,8 @@ class Plan:
     """What an expansion will do for all selected nodes, and in which order.
 
     Control-plane nodes join one at a time. Workers are deployed concurrently with them, unless
-    ``workers_wait`` is true. The ``serial_workers`` follow both.
+    ``workers_wait`` is true. The ``serial_workers`` follow both. The nodes in ``draining`` come
+    last, so that their Pods can move to those that the run has added or labeled.
     """
 
     # The nodes that have steps or are rejected, control-plane nodes first.
@@ -244,6 +256,8 @@ class Plan:
     removals: Removals = field(default_factory=dict)
     # With ``redeploy=True``, the ``Redeployment.request`` of each selected node.
     redeployments: Mapping[str, str] = field(default_factory=dict)
+    consent: Consent = field(default_factory=Consent)
+    drain_timeout_s: float = DRAIN_TIMEOUT_S
     # Risks that the run cannot avoid. They are also printed when it starts.
     warnings: tuple[Problem, ...] = ()
     # The command that prints this plan.
@@ -299,6 +313,18 @@ class Plan:
         return {plan.name for plan in self.nodes if plan.has_step(StepName.DEPLOY)}
 
     @property
+    def draining(self) -> set[str]:
+        return {plan.name for plan in self.nodes if plan.has_step(StepName.DRAIN)}
+
+    @property
+    def accepted_losses(self) -> list[Loss]:
+        return self.consent.select_accepted(loss for plan in self.nodes for loss in plan.losses)
+
+    @property
+    def refused_losses(self) -> list[Loss]:
+        return self.consent.select_refused(loss for plan in self.nodes for loss in plan.losses)
+
+    @property
     def is_empty(self) -> bool:
         """Whether the plan has no node to change or reject, and no work left by earlier runs."""
         has_node_work = any(plan.is_needed and not plan.only_waits for plan in self.nodes)
@@ -310,6 +336,15 @@ class Plan:
 
         Each group says how many of its nodes are deployed at a time. This is shown to the operator.
         """
+        drained: WaveData = {
+            "title": DRAINED_WAVE,
+            "at_once": self.terms if self.overlaps_working_nodes else 1,
+            "nodes": _list_changed_nodes(self.only(self.draining).nodes),
+        }
+        waves = [*self.without(self.draining)._list_undrained_waves(), drained]
+        return [wave for wave in waves if wave["nodes"]]
+
+    def _list_undrained_waves(self) -> list[WaveData]:
         control_plane: WaveData = {
             "title": CONTROL_PLANE_WAVE,
             "at_once": 1,
@@ -323,7 +358,7 @@ class Plan:
         working: WaveData = {"title": WORKING_WAVE, "at_once": 1, "nodes": self.serial_workers}
         if self.requested_parallel is not None:
             workers["wanted"] = self.requested_parallel
-        return [wave for wave in (control_plane, workers, working) if wave["nodes"]]
+        return [control_plane, workers, working]
 
     @property
     def workers_wait(self) -> bool:
@@ -438,7 +473,8 @@ class Plan:
         if has_begun and (names := {*self.requested_redeploys} - {*before.get("redeployed", ())}):
             return [to_problem(f"{format_first_names(sorted(names))} would be deployed again")]
         describe = describe_additions if has_begun else describe_differences
-        return describe(cast(PlanContent, before), self._serialize_content())
+        changes = describe(cast(PlanContent, before), self._serialize_content())
+        return changes + find_unapproved(self.accepted_losses, before.get("accepted_losses", ()))
 
     def as_dict(self) -> PlanData:
         return {**self._serialize_content(), "digest": self.digest}
@@ -494,6 +530,7 @@ class Plan:
             "pending_work": {kind: list(names) for kind, names in self.deferred_work.items()},
             "api_proxies": list(self.api_proxies),
             "pending_checks": list(self.pending_checks),
+            "accepted_losses": [loss.as_dict() for loss in self.accepted_losses],
         }
 
 

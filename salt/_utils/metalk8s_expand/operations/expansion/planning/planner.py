@@ -14,6 +14,7 @@ from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_us
 from metalk8s_expand.cluster.nodes.manifest import list_kept_annotations
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot
+from metalk8s_expand.cluster.workloads.losses import Consent
 from metalk8s_expand.deployments.cluster_wide.optional_roles import find_role_blockers
 from metalk8s_expand.deployments.health import pod_network, pod_subnets, verification
 from metalk8s_expand.deployments.health.pod_network import ANY_CONDITION
@@ -21,7 +22,7 @@ from metalk8s_expand.deployments.interface.installer import AdjustmentPlan
 from metalk8s_expand.deployments.interface.traits import Adjustments, Traits
 from metalk8s_expand.deployments.resolver import resolve_deployment
 from metalk8s_expand.operations.expansion.installers import get_installer, group_by_installer
-from metalk8s_expand.operations.expansion.planning import dead_peers, host_conflicts
+from metalk8s_expand.operations.expansion.planning import dead_peers, drains, host_conflicts
 from metalk8s_expand.operations.expansion.planning.builder import build_plan
 from metalk8s_expand.operations.expansion.planning.host_preparation import inspect_new_hosts
 from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
@@ -37,7 +38,6 @@ from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis
 from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.registration.blockers import find_unlabeled_member
-from metalk8s_expand.operations.registration.evictions import PlannedUpdate, predict_evictions
 from metalk8s_expand.operations.registration.orphaned_pods import predict_remaining_pods
 from metalk8s_expand.operations.registration.ownership_record import LEGACY_CONFIG_MAP
 from metalk8s_expand.operations.registration.ownership_store import read_records
@@ -103,8 +103,8 @@ def compute_plan(
     for name, blocker in blockers.items():
         conditions[name] = replace(conditions.get(name, NodeDiagnosis()), blocker=blocker)
 
-    get_traits = stages.get_traits
-    draft = build_plan(settings, snapshot.nodes, names, conditions, observed.owned, get_traits)
+    lookups = (stages.get_traits, cluster.kube.list_cached_pods)
+    draft = build_plan(settings, snapshot.nodes, names, conditions, observed.owned, *lookups)
     nodes, warnings = stages.plan_deployments(draft.nodes, undeclared)
     warnings += [each for each in survey.problems if each != blockers.get(each.node or "")]
     warnings += _describe_redeployed(redeployed)
@@ -120,8 +120,11 @@ def compute_plan(
         overlaps_working_nodes=options.max_parallel is not None,
         allows_canary=settings.canary,
         redeployments=redeployments,
+        consent=Consent(options.accept_loss),
+        drain_timeout_s=options.drain_timeout_s,
         warnings=tuple(warnings),
     )
+    plan = drains.add_losses(cluster.kube, plan, snapshot.nodes, clock)
     plan = stages.predict_effects(plan)
     plan = limit_to_master_capacity(cluster, plan, plan.deploying)
     _log_plan(plan)
@@ -252,23 +255,12 @@ class _Stages:
         network = pod_network.observe(monitored, has_dead_peers=bool(dead_names))
         plan = replace(plan, pod_network=network)
         entering = [each.name for each in plan.nodes if each.has_step(StepName.UNCORDON)]
-        warnings = self._list_workload_warnings(plan.nodes)
+        new_names = [each.name for each in plan.nodes if each.steps and not each.is_registered]
+        warnings = predict_remaining_pods(kube, new_names, self.snapshot.removed, self.clock)
         warnings += dead_peers.list_warnings(dead_names, network)
         warnings += _list_pod_network_warnings(self.cluster, plan)
         warnings += pod_subnets.predict_shortage(kube, node_objects, entering)
         return replace(plan, warnings=(*plan.warnings, *warnings))
-
-    def _list_workload_warnings(self, nodes: Sequence[NodePlan]) -> list[Problem]:
-        """Warn about the Pods that the run stops, and those that it would wait for in vain."""
-        updated = [each for each in nodes if each.is_deployed and each.changes_node]
-        updates = [PlannedUpdate(each.node, each.changes) for each in updated]
-        new_names = [each.name for each in nodes if each.steps and not each.is_registered]
-        return [
-            *predict_evictions(self.cluster.kube, updates, self.snapshot.nodes, self.clock),
-            *predict_remaining_pods(
-                self.cluster.kube, new_names, self.snapshot.removed, self.clock
-            ),
-        ]
 
 
 def _classify_nodes(

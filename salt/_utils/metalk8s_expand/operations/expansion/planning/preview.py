@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import cast
 
 from metalk8s_expand.cluster.config.settings import Settings
@@ -11,8 +12,8 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.snapshots.backup import predict_failure
 from metalk8s_expand.cluster.hosts import unverified_hosts
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot, read_snapshot
-from metalk8s_expand.operations.expansion.options import ExpandOptions
-from metalk8s_expand.operations.expansion.planning import planner, voter_restarts
+from metalk8s_expand.operations.expansion.options import ExpandOptions, build_expand_command
+from metalk8s_expand.operations.expansion.planning import drains, planner, voter_restarts
 from metalk8s_expand.operations.expansion.planning.minion_checks import (
     check_ca_minion,
     describe_unresponsive_minions,
@@ -64,6 +65,8 @@ def preview_expansion(
         plan = plan_request(cluster, snapshot, settings, request, clock)
         errors.append(approvals.find_change(cluster.opts, settings, plan, options.plan))
         errors.append(check_plan(cluster, snapshot, settings, plan))
+        repeat = partial(build_expand_command, request, options)
+        errors.append(drains.check_consent(plan, options, repeat))
         warnings = list_warnings(cluster, snapshot, settings, plan)
         if save:
             # A report must not have this advice, because its run may have undone the removal.

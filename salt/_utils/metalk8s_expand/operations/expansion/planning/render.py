@@ -58,6 +58,7 @@ from metalk8s_expand.platform.console.text import (
 from metalk8s_expand.platform.errors import PreflightError
 from metalk8s_expand.platform.hints import Command, load_hint
 from metalk8s_expand.platform.problems import load_problems
+from metalk8s_expand.runs.reports.render import render_losses
 from metalk8s_expand.runs.steps import StepName
 
 # Nodes are sorted by action, so that those which need attention come first.
@@ -73,6 +74,7 @@ TABLE_HEADER = ("node", "profile", "address", "action", "steps")
 MAX_ADDRESS_COLUMN_WIDTH = 60
 # The other steps only accompany these, or are explained by the differences of the Node.
 STEPS_WITH_OWN_REASON = (
+    StepName.DRAIN,
     StepName.REVERT_ROLES,
     StepName.RECONNECT,
     StepName.PREPARE,
@@ -159,6 +161,7 @@ def render_confirmation(plan: PreviewData, verbose: bool = False) -> list[Block]
         blocks.append(build_text_block(title, format_names(checks), joined=True))
     warnings = load_problems(plan.get("warnings") or (), plan.get("warning_details"))
     blocks += render_warnings(warnings)
+    blocks += render_losses(plan.get("accepted_losses", ()))
     summary = _render_summary(plan)
     if "preflight" in plan:
         preflight = render_preflight(plan["preflight"])

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TypedDict
 
+from metalk8s_expand.cluster.workloads.losses import LossData
 from metalk8s_expand.deployments.interface.traits import AdjustmentsData
 from metalk8s_expand.operations.preflight.findings import PreflightData
 from metalk8s_expand.platform.errors import ErrorData
@@ -23,6 +24,7 @@ WORKER_WAVE = "workers"
 DELAYED_WORKER_WAVE = "then workers"
 # These start once the waves before them have ended.
 WORKING_WAVE = "working workers"
+DRAINED_WAVE = "drained nodes"
 
 
 class SshData(TypedDict):
@@ -109,6 +111,8 @@ class PlanContent(TypedDict):
     api_proxies: list[str]
     # The final checks that earlier runs have not passed.
     pending_checks: list[str]
+    # Plans of earlier releases do not have this key.
+    accepted_losses: list[LossData]
 
 
 class PlanData(PlanContent):
@@ -120,11 +124,13 @@ class PlanData(PlanContent):
 class PreviewData(PlanData, total=False):
     """The result of ``plan``, or of ``expand`` with ``dry_run=True``."""
 
-    # These four keys record the request, so that ``expand plan=DIGEST`` can repeat it.
+    # These keys record the request, so that ``expand plan=DIGEST`` can repeat it.
     asked: Sequence[str] | None
     max_parallel: int | None
     declaration: dict[str, object]
     redeploy: bool
+    accept_loss: str | None
+    drain_timeout_s: float
     warnings: list[str]
     warning_details: list[ProblemData]
     # The result of the host checks, if they were run.

@@ -33,7 +33,9 @@ def label_node(expansion: Expansion, node: NodeSpec) -> None:
     addition = RoleAddition(get_uid(node_obj), change.added, taints, change.needed_repair)
     run.journal.record_role_addition(node.name, addition)
     run.lock.check()
-    node_registration.register(run.cluster.kube, node, added_roles=change.added)
+    node_registration.register(
+        run.cluster.kube, node, added_roles=change.added, may_stop=expansion.may_stop
+    )
 
 
 def get_unverified_addition(run: RunContext, node_obj: NodeObject) -> RoleAddition | None:

@@ -14,6 +14,7 @@ from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import format_peer_url
 from metalk8s_expand.cluster.nodes import health, manifest, role_files, roles, termination
 from metalk8s_expand.cluster.nodes.cordon import has_claimed_cordon, has_failed_pod_test
+from metalk8s_expand.cluster.nodes.drain_rules import select_pods_to_evict
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.traits import UNLIST_MASTER
@@ -22,6 +23,7 @@ from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
 from metalk8s_expand.operations.expansion.roles.addition import get_unverified_addition
 from metalk8s_expand.operations.learners import Learner
 from metalk8s_expand.operations.registration import node_registration
+from metalk8s_expand.operations.registration.evictions import SchedulingChange
 from metalk8s_expand.platform.clock import Task, Wait, retry
 from metalk8s_expand.platform.errors import QuorumError, UnreachableError
 from metalk8s_expand.platform.hints import Hint, Text, join_hints
@@ -49,6 +51,20 @@ def find_served_roles(
     if roles.ETCD in candidates and _may_have_voter(cluster, node):
         served.append(roles.ETCD)
     return served
+
+
+def _find_selected_roles(
+    cluster: ClusterContext, node: NodeSpec, node_obj: NodeObject, candidates: Collection[str]
+) -> list[str]:
+    """Return the roles whose labels have attracted Pods, which a rollback may not evict."""
+    pods = select_pods_to_evict(cluster.kube.list_cached_pods(node.name)) if candidates else []
+
+    def is_selected(role: str) -> bool:
+        keys = roles.format_label_keys([role])
+        changes = [manifest.Change(f"metadata.labels[{key}]", "", None) for key in keys]
+        return bool(SchedulingChange.create(node, node_obj, changes).find_displaced(lambda _: pods))
+
+    return list(filter(is_selected, candidates))
 
 
 def _may_have_voter(cluster: ClusterContext, node: NodeSpec) -> bool:
@@ -91,6 +107,9 @@ def withdraw_roles(
     has_learner = roles.ETCD in candidates and not _remove_learner(run, node, notes)
     find_served = partial(find_served_roles, run.cluster, node, node_obj, candidates)
     served = yield from retry(wait, find_served, run.clock)
+    others = roles.subtract_core_roles(candidates, served)
+    find_selected = partial(_find_selected_roles, run.cluster, node, node_obj, others)
+    served += yield from retry(wait, find_selected, run.clock)
     withdrawn = roles.subtract_core_roles(
         candidates, [*served, roles.ETCD] if has_learner else served
     )

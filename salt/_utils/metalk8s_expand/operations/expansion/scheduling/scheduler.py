@@ -6,6 +6,7 @@ import logging
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import replace
+from itertools import chain
 
 from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
@@ -242,6 +243,19 @@ def skip_if_stopped(expansion: Expansion, name: str) -> bool:
     return bool(requested_by)
 
 
+def _skip_drain_after_failure(expansion: Expansion, name: str) -> bool:
+    """Its Pods may need the node that has failed, or be the last replicas that still work."""
+    if not expansion.plans[name].has_step(StepName.DRAIN):
+        return False
+    planned = (each for each, error in expansion.errors.items() if error.code != "node-rejected")
+    if failed := next(chain(planned, expansion.skipped), None):
+        expansion.skipped[name] = (
+            f"its drain counts on {failed}, which has not succeeded; fix that node or leave it"
+            " out, and run the command again"
+        )
+    return bool(failed)
+
+
 def _finish_node(expansion: Expansion, node: NodeSpec, steps: Iterable[Step]) -> Task[None]:
     """Run the last steps of a node, and mark it as finished if they succeed."""
     yield from _run_node(expansion, node, steps)
@@ -258,7 +272,7 @@ def _finish_node(expansion: Expansion, node: NodeSpec, steps: Iterable[Step]) ->
 def _run_node(expansion: Expansion, node: NodeSpec, steps: Iterable[Step]) -> Task[None]:
     """Run these steps of a node. If one fails, clean up that node and leave the others running."""
     name = node.name
-    if skip_if_stopped(expansion, name):
+    if skip_if_stopped(expansion, name) or _skip_drain_after_failure(expansion, name):
         return
     yield from expansion.run_steps(name, steps, expansion, node)
     if name not in expansion.errors:
