@@ -45,7 +45,7 @@ def test_each_node_is_tested_across_subnets_with_two_pods(tmp_path):
 
 @pytest.mark.parametrize(
     ("remote", "local", "blocked"),
-    [(2, 0, [NEW]), (2, 3, [NEW]), (1, 2, [NEW]), (2, 2, [NEW, "w-1", "w-2"])],
+    [(1, 0, [NEW]), (2, 0, [NEW]), (2, 3, [NEW]), (1, 2, [NEW]), (2, 2, [NEW, "w-1", "w-2"])],
 )
 def test_node_without_a_tunnel_fails(tmp_path, remote, local, blocked):
     cluster = create_cluster(tmp_path, remote, local)
@@ -60,7 +60,7 @@ def test_node_without_a_tunnel_fails(tmp_path, remote, local, blocked):
     assert cluster.expand()["retcode"] == 0
 
 
-@pytest.mark.parametrize("local", [0, 1, 2])
+@pytest.mark.parametrize("local", [1, 2])
 def test_neighbor_does_not_make_up_for_the_only_remote_peer(tmp_path, local):
     cluster = create_cluster(tmp_path, remote=1, local=local)
     cluster.routing.without_tunnel.add("boot")

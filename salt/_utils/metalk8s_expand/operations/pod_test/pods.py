@@ -118,7 +118,7 @@ PROGRESS_EVENTS = ("Pulling", "Created", "Started")
 class Stage(IntEnum):
     """The first check that a pair of Pods has not passed yet."""
 
-    # The pair says nothing about the node, for example because the peer's Pod has not started.
+    # The node's Pod runs, but the peer's does not.
     UNKNOWN = 0
     START = 1
     TRAFFIC = 2
@@ -142,8 +142,12 @@ class PodPair:
         self.stage = Stage.UNKNOWN
         # Whether a kubelet has reported on either Pod.
         self.is_acknowledged = False
-        # Why a Pod cannot run, by node name, if the reason is not a fault of that node.
+        # Why a Pod cannot run, by node name.
         self.obstacles: dict[str, str] = {}
+        # The nodes whose Pod runs.
+        self.started: set[str] = set()
+        # The nodes whose kubelet has rejected its Pod for lack of room.
+        self.full: set[str] = set()
         self._node_states: JsonObject = {}
         self._peer_states: JsonObject = {}
 
@@ -172,21 +176,26 @@ class PodPair:
             delete_objects(self._kube, {"labelSelector": f"probe={self._id}"})
 
     def refresh(self) -> None:
-        """Read the Pods, and update ``stage``, ``is_acknowledged`` and ``obstacles``."""
+        """Read the Pods, and update the attributes."""
+        self.obstacles = {}
         node_states = self._read_container_states(self._node_pod, self.node)
+        node_runs = _have_started(node_states) and not self.obstacles
         peer_states = self._read_container_states(self._peer_pod, self.peer)
+        peer_runs = _have_started(peer_states) and self.peer not in self.obstacles
         self._node_states, self._peer_states = node_states, peer_states
         self.is_acknowledged = bool(node_states or peer_states)
-        self.stage = Stage.UNKNOWN if self.obstacles else _find_stage(node_states, peer_states)
-
-    @property
-    def fails_external_check(self) -> bool:
-        """Whether the node's Pod is still trying to reach its external target."""
-        return "running" in self._node_states.get("external", {})
+        self.started = {
+            name for name, runs in ((self.node, node_runs), (self.peer, peer_runs)) if runs
+        }
+        if not node_runs:
+            self.stage = Stage.START
+        else:
+            self.stage = _find_stage(node_states, peer_states) if peer_runs else Stage.UNKNOWN
 
     def is_starting(self) -> bool:
         """Return whether a Pod has yet to start, and nothing indicates that it will not."""
-        if self.stage > Stage.START or self.obstacles or not self.is_acknowledged:
+        awaited = self.node if self.stage == Stage.START else self.peer
+        if self.stage > Stage.START or awaited in self.obstacles or not self.is_acknowledged:
             return False
         return self.read_start_failure() is None
 
@@ -247,6 +256,8 @@ class PodPair:
             for container in status.get("containerStatuses") or ()
             if container["name"] in ("server", "service", "dns", "external")
         }
+        if str(status.get("reason")).startswith("OutOf"):
+            self.full.add(node)
         if obstacle := _find_obstacle(status, states):
             self.obstacles[node] = f"the test Pod on {node} cannot run: {sanitize(obstacle)}"
         return states
@@ -281,12 +292,13 @@ def _find_obstacle(status: JsonObject, states: JsonObject) -> str | None:
     return None
 
 
+def _have_started(states: JsonObject) -> bool:
+    return bool(states) and not any(
+        "waiting" in state or _is_start_error(state) for state in states.values()
+    )
+
+
 def _find_stage(node_states: JsonObject, peer_states: JsonObject) -> Stage:
-    for states, stage in ((node_states, Stage.START), (peer_states, Stage.UNKNOWN)):
-        if not states or any(
-            "waiting" in state or _is_start_error(state) for state in states.values()
-        ):
-            return stage
     running = {
         name
         for name, state in (*node_states.items(), *peer_states.items())

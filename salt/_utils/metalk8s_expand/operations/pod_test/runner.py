@@ -2,19 +2,22 @@
 
 The Pods involve one or two peers. For all the others, ``routes.py`` first checks the node's routes.
 
-A failed check alone does not show that the node is at fault. It fails the node only if a control,
-the same check without that node, passes at the same time. Anything else is inconclusive.
+A node that does not pass has failed, whatever the cause. The test is only inconclusive if the
+obstacle is the whole cluster's: the API accepts no test Pods, there is no peer, or a control, the
+same check without that node, fails too.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import secrets
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property, partial
 
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.nodes.drain_rules import select_pods_to_evict
 from metalk8s_expand.cluster.nodes.node_addresses import get_calico_subnet, get_internal_ip
 from metalk8s_expand.operations.pod_test import pods
 from metalk8s_expand.operations.pod_test.peers import Peers
@@ -37,7 +40,7 @@ from metalk8s_expand.platform.errors import (
     StoppedError,
     UnreachableError,
 )
-from metalk8s_expand.platform.hints import Command, Hint, Text
+from metalk8s_expand.platform.hints import Command, Hint, Text, join_hints
 from metalk8s_expand.platform.kubernetes.ports import KUBELET_PORT
 from metalk8s_expand.platform.parsing.addresses import join_host_port
 from metalk8s_expand.platform.problems import Problem, to_problem
@@ -67,6 +70,9 @@ CLEANUP_TIMEOUT_S = 30.0
 MAX_CONCURRENT_TESTS = 10
 # This many failed controls in a row indicate a cluster-wide obstacle, such as a network policy.
 MAX_FAILED_CONTROLS = 3
+# A failed request does not show such an obstacle, so the test starts again for this long.
+RETRY_TIMEOUT_S = 60.0
+RETRY_INTERVAL_S = 5.0
 
 SYMPTOMS = {
     Stage.UNKNOWN: "the test Pod on {peer} does not start",
@@ -75,7 +81,10 @@ SYMPTOMS = {
     Stage.DNS: "a Pod on {node} does not reliably resolve the name of a Service",
 }
 MINION_HINT = "start its minion or reduce the load on its host, then run the same command again"
-START_HINT = "repair the node's container runtime or network Pod, then run the same command again"
+START_HINT = (
+    "repair the node's container runtime, its network Pod or its access to the image registry, then"
+    " run the same command again"
+)
 NETWORK_HINT = (
     "check that the host forwards IP packets, that no other host has its address, that no firewall"
     " drops Pod traffic, and that kube-proxy and the network Pod are running, then run the same"
@@ -118,7 +127,11 @@ class PodTest:
         self._is_admitted = False
         self._namespace_deadline: float | None = None
         self._failed_controls = 0
+        # How far the latest failed control got.
+        self._control_stage = Stage.UNKNOWN
         self._suspect_peers: set[str] = set()
+        # The suspects on which no test Pod starts.
+        self._stuck_peers: set[str] = set()
         self._waiting_pair: PodPair | None = None
         # The nodes that have passed every check except DNS, which failed without them too.
         self.blocked_by_dns: set[str] = set()
@@ -136,30 +149,40 @@ class PodTest:
     def test_node(self, name: str, is_optional: bool = False) -> NodeTest:
         """Test one node. An inconclusive result has ``retry`` set if a later test may differ.
 
-        An optional test starts no Pods after too many failed controls.
+        After too many failed controls, an optional test ends once it has got as far as they did.
         """
         while self._active_tests >= MAX_CONCURRENT_TESTS:
             yield NEXT_TURN
         self._active_tests += 1
-        self._gaps[name] = []
-        self.blocked_by_dns.discard(name)
+        deadline = math.inf
         try:
-            status = yield from self.routes.check(name, partial(self._set_wait_reason, name))
-            self._wait_reasons.pop(name, None)
-            if status.missing:
-                problem = describe_missing(name, status.missing)
-                return _build_failure(name, [problem], self.routes.build_hint(name))
-            if not status.has_responded and name in self._joining:
-                # An inconclusive result would put it in service with routes that nobody has seen.
-                return _build_failure(name, [UNKNOWN_ROUTES], Hint(MINION_HINT))
-            self._record_route_gaps(name, status)
-            result = yield from self._test_with_pods(name, is_optional)
-        except (StoppedError, LockedError):
-            raise
-        except ExpandError as error:
-            return _build_inconclusive(name, [error.summary], error.retry, error.hint)
+            while True:
+                try:
+                    return (yield from self._test_once(name, is_optional))
+                except (StoppedError, LockedError):
+                    raise
+                except ExpandError as error:
+                    deadline = min(deadline, self._clock.monotonic() + RETRY_TIMEOUT_S)
+                    if not error.retry or self._clock.monotonic() >= deadline:
+                        return _build_inconclusive(name, [error.summary], error.retry, error.hint)
+                    self._set_wait_reason(name, error.message)
+                yield RETRY_INTERVAL_S
         finally:
             self._active_tests -= 1
+
+    def _test_once(self, name: str, is_optional: bool) -> NodeTest:
+        self._gaps[name] = []
+        self.blocked_by_dns.discard(name)
+        status = yield from self.routes.check(name, partial(self._set_wait_reason, name))
+        self._wait_reasons.pop(name, None)
+        if status.missing:
+            problem = describe_missing(name, status.missing)
+            return _build_failure(name, [problem], self.routes.build_hint(name))
+        if not status.has_responded and name in self._joining:
+            # An inconclusive result would put it in service with routes that nobody has seen.
+            return _build_failure(name, [UNKNOWN_ROUTES], Hint(MINION_HINT))
+        self._record_route_gaps(name, status)
+        result = yield from self._test_with_pods(name, is_optional)
         if result is None or is_node_at_fault(result):
             self._failed_controls = 0
         if result is None:
@@ -272,9 +295,6 @@ class PodTest:
             self._gaps[name].append(gap)
 
     def _test_with_pods(self, name: str, is_optional: bool) -> NodeTest:
-        if is_optional and self._failed_controls >= MAX_FAILED_CONTROLS:
-            reason = "it was skipped, because it keeps failing between other nodes"
-            return _build_inconclusive(name, [reason], retry=True)
         remote, local = self._choose_peers(name)
         peers = [*remote, *local][:2]
         if not peers:
@@ -290,12 +310,33 @@ class PodTest:
             )
         if rejection := (yield from self._wait_for_admission(name)):
             return rejection
-        if remote and len(local) > 1 and self._suspect_peers.intersection(peers):
-            # A control with a broken peer would hide a broken node.
-            error = yield from self._test_with_peers(name, local)
-            if error and is_node_at_fault(error):
-                return error
-        return (yield from self._test_with_peers(name, peers))
+        if is_optional and self._failed_controls >= MAX_FAILED_CONTROLS:
+            with self._run_pair(name, peers[0]) as pair:
+                goal = self._control_stage
+                yield from self._watch([pair], STALL_TIMEOUT_S, lambda: pair.stage >= goal)
+            if pair.stage == Stage.PASSED:
+                return None
+            if pair.stage >= goal:
+                reason = "it was cut short, because it keeps failing between other nodes"
+                return _build_inconclusive(name, [reason], retry=True)
+        error = yield from self._test_with_peers(name, peers)
+        if error is None or is_node_at_fault(error):
+            return error
+        return (yield from self._test_with_other_peers(name, peers, error))
+
+    def _test_with_other_peers(
+        self, name: str, peers: Sequence[str], error: DeployError
+    ) -> NodeTest:
+        """A control with a broken peer hides a broken node, and so does one that needs a tunnel."""
+        remote, local = self._choose_peers(name)
+        others = local if len(local) > 1 else [*local, *remote]
+        others = [peer for peer in others if peer not in self._stuck_peers][:2]
+        if not others or set(others) == set(peers):
+            return error
+        second_error = yield from self._test_with_peers(name, others)
+        has_failed = second_error and is_node_at_fault(second_error)
+        has_skipped_tunnel = remote and set(remote).isdisjoint(others)
+        return error if has_skipped_tunnel and not has_failed else second_error
 
     def _wait_for_admission(self, name: str) -> NodeTest:
         """Set up the namespace. The test is inconclusive if the API does not accept a test Pod."""
@@ -314,36 +355,33 @@ class PodTest:
                 kube.request("POST", pods.PODS_PATH, pod, {"dryRun": "All"})
                 self._is_admitted = True
             except UnreachableError as error:
+                if error.retry:
+                    raise
                 if self._clock.monotonic() >= self._namespace_deadline:
                     # MetalK8s's deployment may have killed the controller manager.
-                    retry = error.retry or "serviceaccount" in error.message
+                    retry = "serviceaccount" in error.message
                     return _build_inconclusive(name, [error.summary], retry, error.hint)
                 yield FAST_POLL_INTERVAL_S
         return None
 
     def _test_with_peers(self, name: str, peers: Sequence[str]) -> NodeTest:
+        self.blocked_by_dns.discard(name)
         with self._run_pair(name, peers[0]) as first:
-            yield from self._watch([first], STALL_TIMEOUT_S)
+            yield from self._watch([first], STALL_TIMEOUT_S, lambda: bool(first.obstacles))
             if first.stage == Stage.PASSED:
                 return None
-            if name in first.obstacles:
+            if name in first.full and self._serves_pods(name):
                 return _build_inconclusive(name, [first.obstacles[name]], retry=False)
-            if not first.is_acknowledged:
-                return _build_inconclusive(
-                    name, ["no kubelet reports on the test Pods"], retry=True
-                )
 
-            # The control of a single peer stays on that peer. To tell the two hosts apart, a Pod on
-            # each must also reach the other's kubelet.
+            # The control of a single peer stays on that peer, so it must also reach another host.
             node_kubelet = self._locate_kubelet(name) if len(peers) == 1 else ""
-            peer_kubelet = self._locate_kubelet(peers[0]) if len(peers) == 1 else ""
             with (
-                self._run_pair(name, peers[-1], peer_kubelet) as second,
+                self._run_pair(name, peers[-1]) as second,
                 self._run_pair(peers[0], peers[-1], node_kubelet) as control,
             ):
                 pairs = [first, second]
                 yield from self._watch([*pairs, control], STALL_TIMEOUT_S)
-                if control.stage > max(first.stage, second.stage):
+                if not _fails_without_node(pairs, control):
                     yield from self._watch(pairs, GRACE_PERIOD_S)
                 best = max(pairs, key=lambda pair: pair.stage)
                 other = second if best is first else first
@@ -351,14 +389,31 @@ class PodTest:
                     error = yield from self._judge_other_pair(other, best, control)
                     if error:
                         return error
-                if control.stage <= best.stage < Stage.PASSED:
-                    self._failed_controls += 1
-                    self._suspect_peers.update(_list_suspects(control))
-                if control.stage == best.stage == Stage.DNS:
-                    self.blocked_by_dns.add(name)
-                return _judge(
-                    best, control, second.fails_external_check, self._suggest_tunnel(best)
+                if best.stage == Stage.PASSED:
+                    return None
+                if not _fails_without_node(pairs, control):
+                    return _blame_node(best, control, self._suggest_tunnel(best))
+                self._record_failed_control(best, control)
+                self._stuck_peers |= set(peers) - first.started - second.started - control.started
+                advice = [self._suggest_tunnel(best), _suggest_policy()]
+                return _build_inconclusive(
+                    name,
+                    _describe_both(best, control),
+                    retry=name not in best.obstacles,
+                    hint=join_hints(advice) if control.stage >= Stage.TRAFFIC else None,
                 )
+
+    def _serves_pods(self, name: str) -> bool:
+        """Return whether workloads run on the node, which shows more than a test Pod would."""
+        workloads = select_pods_to_evict(self._kube.list_cached_pods(name))
+        return any((pod.get("status") or {}).get("phase") == "Running" for pod in workloads)
+
+    def _record_failed_control(self, pair: PodPair, control: PodPair) -> None:
+        self._failed_controls += 1
+        self._control_stage = control.stage
+        self._suspect_peers.update(_list_suspects(control))
+        if control.stage == pair.stage == Stage.DNS:
+            self.blocked_by_dns.add(pair.node)
 
     def _judge_other_pair(self, pair: PodPair, best: PodPair, control: PodPair) -> NodeTest:
         """Account for the pair that got less far. One working peer says nothing about another."""
@@ -369,7 +424,7 @@ class PodTest:
                 yield from self._watch([pair], GRACE_PERIOD_S)
         tunnel_hint = self._suggest_tunnel(pair)
         if pair.stage == Stage.TRAFFIC and control.stage > Stage.TRAFFIC:
-            return _judge(pair, control, False, tunnel_hint)
+            return _blame_node(pair, control, tunnel_hint)
         if tunnel_hint and not self._peers.are_apart(best.node, best.peer):
             # The pair that works needs no tunnel, and the control may fail for lack of one too.
             self._suspect_peers.add(pair.peer)
@@ -414,7 +469,9 @@ class PodTest:
         self.delete_waiting_pair()
         return None
 
-    def _watch(self, pairs: Sequence[PodPair], timeout: float) -> Task[None]:
+    def _watch(
+        self, pairs: Sequence[PodPair], timeout: float, is_over: Callable[[], bool] = bool
+    ) -> Task[None]:
         """Poll until a pair passes, none can run, or none makes progress for ``timeout``."""
         best_progress = -1
         deadline = 0.0
@@ -428,7 +485,8 @@ class PodTest:
             if sum(stages) > best_progress:
                 best_progress = sum(stages)
                 deadline = now + timeout
-            if Stage.PASSED in stages or all(pair.obstacles for pair in pairs):
+            is_blocked = all(pair.obstacles.keys() == {pair.node, pair.peer} for pair in pairs)
+            if Stage.PASSED in stages or is_blocked or is_over():
                 return
             is_overdue = now >= first.created_at + EXPLAIN_AFTER_S
             if is_overdue and first.stage != explained_stage:
@@ -449,29 +507,27 @@ class PodTest:
 def _list_suspects(control: PodPair) -> list[str]:
     """Return the nodes that may have caused a control to fail."""
     if control.stage == Stage.UNKNOWN:
-        return list(control.obstacles) or [control.peer]
+        return [control.peer]
     return [control.node, control.peer] if control.stage == Stage.TRAFFIC else [control.node]
 
 
-def _judge(
-    pair: PodPair, control: PodPair, fails_external_check: bool, tunnel_hint: str
-) -> DeployError | None:
-    """Compare the node's most successful pair of Pods with the control."""
-    name = pair.node
-    if pair.stage == Stage.PASSED:
-        return None
-    if pair.stage == Stage.UNKNOWN:
-        return _build_inconclusive(name, [_describe(pair)], retry=True)
-    if control.stage <= pair.stage:
-        advice = None
-        if control.stage >= Stage.TRAFFIC:
-            advice = "; ".join(filter(None, [tunnel_hint, _suggest_policy()]))
-        return _build_inconclusive(name, _describe_both(pair, control), retry=True, hint=advice)
-    if pair.stage == Stage.TRAFFIC and control.node == control.peer and not fails_external_check:
-        reasons = [_describe(pair), "there is no third node to show which of them is at fault"]
-        return _build_inconclusive(name, reasons, retry=True, hint=tunnel_hint or None)
+def _fails_without_node(pairs: Sequence[PodPair], control: PodPair) -> bool:
+    """Return whether other nodes have the symptom of the node's pairs, which alone excuses it."""
+    stage = max(pair.stage for pair in pairs)
+    if stage != Stage.START:
+        return stage == Stage.UNKNOWN or control.stage <= stage
+    # Starting takes no second node, so each Pod on a peer is a control of its own.
+    if any(pair.started for pair in (*pairs, control)):
+        return False
+    is_obstructed = any(pair.node in pair.obstacles for pair in pairs)
+    return any((pair.peer in pair.obstacles) == is_obstructed for pair in pairs)
 
-    problems = [f"{_describe(pair)}, although that works on {_name_nodes(control)}"]
+
+def _blame_node(pair: PodPair, control: PodPair, tunnel_hint: str) -> DeployError:
+    name = pair.node
+    problems = [_describe(pair)]
+    if control.stage > pair.stage:
+        problems = [f"{_describe(pair)}, although that works on {_name_nodes(control)}"]
     list_pods = Command(
         f"kubectl get pods --namespace=kube-system --field-selector=spec.nodeName={name}"
     )
@@ -479,11 +535,8 @@ def _judge(
         f"{tunnel_hint}; if that is allowed, " if tunnel_hint else "", NETWORK_HINT, list_pods
     )
     if pair.stage == Stage.START:
-        failure = pair.read_start_failure()
-        if failure is None:
-            # The node may just be slow to pull the image.
-            return _build_inconclusive(name, [*problems, "no event gives a reason"], retry=True)
-        problems.append(failure)
+        if name not in pair.obstacles and (failure := pair.read_start_failure()):
+            problems.append(failure)
         hint = Hint(START_HINT)
     return _build_failure(name, problems, hint)
 
@@ -518,6 +571,8 @@ def _describe(pair: PodPair) -> str:
 
 
 def _describe_both(pair: PodPair, control: PodPair) -> list[str]:
+    if control.stage == Stage.PASSED:
+        return [_describe(pair)]
     return [_describe(pair), f"the test also fails without this node: {_describe(control)}"]
 
 

@@ -122,9 +122,8 @@ def check_inconclusive(cluster: Cluster, code: str = "probe-failed") -> None:
 @pytest.mark.parametrize(
     ("name", "fault"),
     [
-        *(("w-1", fault) for fault in ("image", "slow-pull", "tools", "full")),
-        *(("boot", fault) for fault in ("forwarding", "inbound", "sandbox", "runtime", "image")),
-        *(("*", fault) for fault in ("dns", "forwarding", "sandbox", "kubelet")),
+        *(("boot", fault) for fault in ("forwarding", "sandbox", "runtime", "image")),
+        *(("*", fault) for fault in ("dns", "forwarding", "sandbox", "kubelet", "image")),
     ],
 )
 def test_fault_that_may_not_be_the_nodes_is_inconclusive(
@@ -134,9 +133,15 @@ def test_fault_that_may_not_be_the_nodes_is_inconclusive(
     check_inconclusive(cluster)
 
 
-@pytest.mark.parametrize(
-    "denied", [f"POST {PODS_PATH}", f"POST {SERVICES_PATH}", f"GET {EVENTS_PATH}"]
-)
+def test_node_fails_even_if_no_event_gives_a_reason(
+    cluster: Cluster, faults: dict[str, str]
+) -> None:
+    faults["w-1"] = "sandbox"
+    forbid(cluster, f"GET {EVENTS_PATH}")
+    assert list_failures(cluster.expand()) == {"w-1": "probe-failed"}
+
+
+@pytest.mark.parametrize("denied", [f"POST {PODS_PATH}", f"POST {SERVICES_PATH}"])
 def test_denied_request_is_inconclusive(
     cluster: Cluster, faults: dict[str, str], denied: str
 ) -> None:
@@ -254,7 +259,7 @@ def test_cluster_wide_obstacle_ends_optional_tests(
     report = cluster.expand(probe=probe)
     assert bool(list_failures(report)) == bool(probe)
     assert "w-5" in str(report["untested"])
-    assert len(cluster.kube.pod_network.created_pods) == 2 * 6 * tested
+    assert len(cluster.kube.pod_network.created_pods) == 2 * (6 * tested + 2 * (5 - tested))
 
 
 @pytest.mark.parametrize("name", ["w-1", "boot"])
