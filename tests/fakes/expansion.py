@@ -80,4 +80,6 @@ class FakeSite:
             patches.enter_context(patch)
 
     def declare(self, pillar: dict[str, Any]) -> None:
+        # The deployment is empty, so nothing shows that it would accept a learner.
+        pillar = {"adjust_deployment": False, **pillar}
         (self._pillar / "declared.sls").write_text(json.dumps({"metalk8s_expand": pillar}))

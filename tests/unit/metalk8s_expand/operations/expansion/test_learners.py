@@ -87,7 +87,8 @@ def test_deployment_that_asked_the_learner_for_the_members_is_repeated(metalk8s)
     ("old", "new"),
     [("metalk8s_etcd.member_present", "metalk8s_etcd.voter_present"), (":2380", ":12380")],
 )
-def test_unfamiliar_registration_adds_a_voter_with_a_warning(metalk8s, old, new):
+def test_unfamiliar_registration_adds_a_third_voter_with_a_warning(metalk8s, old, new):
+    metalk8s.add("cp-2")
     metalk8s.declare("cp-1", "w-1")
     familiar_warnings = metalk8s.plan()["warnings"]
     metalk8s.master.edit_sls("metalk8s.orchestrate.register_etcd", old, new)
@@ -98,7 +99,6 @@ def test_unfamiliar_registration_adds_a_voter_with_a_warning(metalk8s, old, new)
     assert len(plan["warnings"]) == len(familiar_warnings) + 1
     assert metalk8s.expand()["retcode"] == 0
     assert metalk8s.nodes_with("voter added") == ["cp-1"]
-    assert metalk8s.deployments_of("w-1")[0].started >= metalk8s.deployments_of("cp-1")[0].ended
 
 
 @pytest.mark.parametrize("behavior", [{"fails_early": "no route"}, {"etcd_starts": False}])

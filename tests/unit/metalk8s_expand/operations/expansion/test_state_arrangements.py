@@ -180,6 +180,7 @@ def test_registration_that_only_ensures_the_member_gets_a_learner(metalk8s, stat
     ids=["other URL", "new argument", "unconditional", "script", "recursive", "no render"],
 )
 def test_unknown_registration_adds_a_voter_and_keeps_other_adjustments(metalk8s, inner):
+    metalk8s.install("cp-2", "master", "etcd")
     adjustments, warnings = plan_node(metalk8s, "cp-1", {"join etcd": NESTED, "kill": KILL}, inner)
 
     assert adjustments == {
@@ -192,6 +193,7 @@ def test_unknown_registration_adds_a_voter_and_keeps_other_adjustments(metalk8s,
 
 
 def test_health_check_before_etcd_is_installed_rules_out_a_learner(metalk8s):
+    metalk8s.install("cp-2", "master", "etcd")
     install = "salt.state: [sls: [metalk8s.roles.etcd]]"
     states = {"check": CHECKS["before"], "install": install, "add": ADD}
 

@@ -92,8 +92,8 @@ def plan_adjustments(
 ) -> AdjustmentPlan:
     """Decide which states to skip or postpone for each node, and how it joins etcd.
 
-    A node that needs a new etcd member gets a blocker if a fault on the master prevents rendering
-    its SLS.
+    Unless the operator has turned the adjustments off, a member joins as a voter only if its SLS
+    has been rendered, and the quorum would survive its failure to start.
     """
     inspections = _inspect_nodes(cluster, settings, nodes)
     voters = quorum.list_voters(members)
@@ -105,14 +105,14 @@ def plan_adjustments(
     for node in nodes:
         inspection = inspections[node.name]
         etcd_join = _choose_etcd_join(node, inspection, voters)
-        if etcd_join and inspection.has_failed:
-            # A transient fault on the master must not make a node join etcd directly as a voter,
-            # when it could have joined as a learner.
-            blockers[node.name] = (
+        is_unsafe = inspection.has_failed or (len(voters) == 1 and settings.adjust_deployment)
+        if etcd_join == EtcdJoin.VOTER and is_unsafe:
+            message = (
                 f"cannot tell whether {node.name} can join etcd as a learner: {inspection.reason}."
-                " Try again, or let MetalK8s add a voter: set"
-                f" {PILLAR}:adjust_deployment to false"
+                " Correct that, or let MetalK8s add a voter, which can cost etcd its quorum if it"
+                f" does not start: set {PILLAR}:adjust_deployment to false"
             )
+            blockers[node.name] = Problem("inspection-failed", message, node.name)
         else:
             preparation = inspection.preparation
             if preparation:
