@@ -36,6 +36,9 @@ from metalk8s_expand.platform.sanitize import sanitize
 
 # All checks by name, in the order in which they run.
 CHECKS: Mapping[str, Check] = {name.value: registry.CHECKS[name] for name in CheckName}
+# These show that a deployment takes nothing from another cluster or node, so they must pass. All
+# others only predict whether it will work.
+OWNERSHIP_CHECKS = (CheckName.LEFTOVERS, CheckName.STALE_NODE)
 
 HostOutcome = Literal["passed", "failed", "unreachable"]
 
@@ -175,6 +178,14 @@ def _run_check(host: CheckContext, name: str, check: Check) -> CheckFailure | No
     try:
         return check(host)
     except UnknownFactError as error:
+        if name in OWNERSHIP_CHECKS:
+            advice = Hint(
+                error.hint or "repair what makes its files hang or unreadable, such as a mount",
+                f"; if you know that this host is {host.name} or unused, add {name} to"
+                " preflight:skip in the pillar; then run the same command again",
+            )
+            wanted = "proof that nothing else uses the host or its name"
+            return CheckFailure(error.message, wanted, advice, explained_by=(CheckName.PRIVILEGE,))
         hint = error.hint or f"check it by hand, or add {name} to preflight:skip in the pillar"
         return CheckFailure(
             error.message, "a known value", hint, Severity.UNKNOWN, error.explained_by

@@ -11,7 +11,7 @@ from metalk8s_expand.cluster.etcd.members import format_peer_url
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.deployments.standalone import sls_names
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH
-from metalk8s_expand.platform.salt import minions
+from metalk8s_expand.platform.salt import master, minions
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION
 from metalk8s_expand.platform.ssh.client import SshClient
 from tests.fakes.expansion import FakeSite
@@ -27,6 +27,7 @@ ETCD_POD = "/etc/kubernetes/manifests/etcd.yaml"
 WORKER_FACTS = {
     "hostname": "w-1",
     "minion_id": "w-1",
+    "master_key": hosts.MASTER_KEY,
     "addresses": [ADDRESS],
     "interfaces": {"host0": hosts.interface(ADDRESS, mac=hosts.MAC)},
     "leftovers": ["/etc/kubernetes/kubelet.conf", "/etc/kubernetes/manifests"],
@@ -51,7 +52,11 @@ def site(tmp_path, clock, patches):
     (tmp_path / "tree" / f"{sls_names.RENEWAL.replace('.', '/')}.sls").touch()
     worker = {**node("w-1"), "spec": {}}
     worker["metadata"]["uid"] = "uid-w-1"
+    worker["status"]["nodeInfo"]["machineID"] = hosts.facts()["machine_id"]
     fake.kube.put(NODES_PATH, worker)
+    patches.enter_context(
+        mock.patch.object(master, "read_master_key", return_value=hosts.MASTER_KEY)
+    )
     fake.facts["w-1"] = hosts.facts(WORKER_FACTS)
     client = fake.cluster.salt
     client.every = lambda name: [] if client.asked[-1][1] == "saltutil.running" else True

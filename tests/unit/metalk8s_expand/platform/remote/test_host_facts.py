@@ -55,6 +55,26 @@ def test_script_has_syntax_of_python_3_6() -> None:
     ast.parse(SOURCE, feature_version=(3, 6))
 
 
+@pytest.mark.parametrize("path", [host_facts.MINION_KEY, host_facts.MASTER_KEY, "/etc/salt/minion"])
+def test_unreadable_file_of_the_minion_makes_the_leftovers_unknown(
+    make_host: Any, path: str
+) -> None:
+    host = make_host({"/etc/salt/pki/minion/other": ""})
+    assert host_facts.gather_facts(host.request)["leftovers"] == []
+    os.symlink(host.redirect(path), host.redirect(path))
+    assert host_facts.gather_facts(host.request)["leftovers"] is None
+
+
+@pytest.mark.heavy
+def test_hung_mount_costs_no_other_fact(make_host: Any) -> None:
+    host = make_host({"/etc/salt/minion_id": "other"}, directories=["/"], seconds=1)
+    released = threading.Event()
+    with mock.patch.object(host_facts, "inspect_directory", lambda *_: released.wait(HANG_S)):
+        result = host_facts.gather_facts(host.request)
+    released.set()
+    assert (result["minion_id"], result["leftovers"]) == ("other", [])
+
+
 def test_failure_of_a_fact_does_not_affect_other_facts(make_host: Any) -> None:
     result = host_facts.gather_facts(
         make_host(

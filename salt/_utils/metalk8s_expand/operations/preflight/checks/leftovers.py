@@ -73,7 +73,7 @@ LEFTOVERS = (
 def check_leftovers(host: CheckContext) -> CheckFailure | None:
     """Check that the host has no files or interfaces from a previous cluster."""
     leftovers = require_fact(host.facts.get("leftovers"), "leftovers")
-    if host.is_already_deployed:
+    if host.is_already_deployed and _has_our_minion(host):
         return _find_undeclared_master(host, leftovers) or _find_role_leftovers(host, leftovers)
     interfaces = [path.removeprefix(SYSFS_NET) for path in leftovers if path.startswith(SYSFS_NET)]
     if interfaces and not host.profile.removes_old_interfaces:
@@ -89,12 +89,10 @@ def check_leftovers(host: CheckContext) -> CheckFailure | None:
         for path in leftovers
         if not _is_harmless_cni_file(path) and not path.startswith((SYSFS_NET, f"{MANIFESTS}/"))
     ]
-    # If this master knows the minion's key, the key is from a failed attempt to add this node.
-    minion_key = host.facts.get("minion_key")
-    known_key = host.cluster.keys.get(host.name)
-    is_known = minion_key and compute_fingerprint(str(minion_key)) == known_key
     has_other_master = host.identify_as(host.name) is Identity.OTHER_CLUSTER
-    if host.preparation or (is_known and not has_other_master):
+    # A failed attempt to add this node leaves a key, which may not have reached any master.
+    is_unused = host.has_own_minion and not host.facts.get("master_key")
+    if host.preparation or is_unused or (_has_known_key(host, host.name) and not has_other_master):
         paths = [path for path in paths if path != MINION_KEY]
     if not paths:
         return None
@@ -133,6 +131,17 @@ def check_leftovers(host: CheckContext) -> CheckFailure | None:
             "; otherwise correct the node's address, or reinstall the host",
         )
     return CheckFailure(", ".join(descriptions), "none", hint, code="leftovers-files")
+
+
+def _has_our_minion(host: CheckContext) -> bool:
+    """Return whether a key ties the minion to this master. Another cluster may use its name."""
+    name = host.facts.get("minion_id") or ""
+    return host.identify_as(name) is Identity.THIS_NODE or _has_known_key(host, name)
+
+
+def _has_known_key(host: CheckContext, name: str) -> bool:
+    key = host.facts.get("minion_key")
+    return bool(key) and compute_fingerprint(str(key)) == host.cluster.keys.get(name)
 
 
 def _is_harmless_cni_file(path: str) -> bool:
@@ -273,7 +282,9 @@ def check_stale_node(host: CheckContext) -> CheckFailure | None:
             _explain_how_to_free_name(host, node),
             code="stale-node-name-taken",
         )
-    if node.deployed and not (node.machine_id and require_fact(machine_id, "machine_id")):
+    if not node.deployed or _has_known_key(host, host.name):
+        return None
+    if not (node.machine_id and require_fact(machine_id, "machine_id")):
         raise UnknownFactError(
             "the existing Node of this name has no machine ID in its status",
             Hint(
@@ -317,6 +328,7 @@ def _find_key_conflict(host: CheckContext) -> str | None:
     if not minion_key:
         if host.facts.get("uid") != 0:
             raise UnknownFactError("only root can read the host's minion key")
+        require_fact(host.facts.get("leftovers"), "leftovers")
         return "the master has a key of this name, but this host has no key"
     actual = compute_fingerprint(str(minion_key))
     if actual != expected:

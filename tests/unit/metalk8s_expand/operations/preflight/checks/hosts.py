@@ -138,6 +138,7 @@ CLUSTER = ClusterFacts(
         Endpoint("artifacts", "artifact store", "10.200.0.10", 8080),
     ),
     etcd_peers={"bootstrap": "10.200.0.10"},
+    master_key=compute_fingerprint(MASTER_KEY),
     version="2.0",
     pod_cidr="10.233.0.0/16",
     service_cidr="10.96.0.0/12",

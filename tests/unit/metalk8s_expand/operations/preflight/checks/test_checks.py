@@ -144,7 +144,7 @@ GOOD: list[Any] = [
         ),
         id="a lower virtual IP on a node that gets the etcd role",
     ),
-    pytest.param(hosts.metalk8s({"leftovers": ["/sys/class/net/kube-ipvs0"], "minion_id": NAME}), id="an interface of a resumed node"),
+    pytest.param(hosts.metalk8s({"leftovers": ["/sys/class/net/kube-ipvs0"], "minion_id": NAME, "master_key": MASTER_KEY}), id="an interface of a resumed node"),
     pytest.param(host({"leftovers": ["/sys/class/net/cni0"]}), id="an interface that the deployment removes"),
     pytest.param(host({"cgroups|version": 1}), id="cgroup v1 before Kubernetes 1.35"),
     pytest.param(host(cluster=cluster_with(refuses_cgroup_v1=True)), id="cgroup v2 on Kubernetes 1.35"),
@@ -188,14 +188,16 @@ RESUMED = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("known", ["", compute_fingerprint(MASTER_KEY)])
-def test_resumed_host_has_no_finding(known: str) -> None:
+@pytest.mark.parametrize(
+    "known", [{}, {"master_key": "", "keys": {NAME: compute_fingerprint(MINION_KEY)}}]
+)
+def test_resumed_host_has_no_finding(known: dict[str, Any]) -> None:
     assert (
         run_checks(
             host(
                 RESUMED,
                 inbound={"bootstrap": {2379: "connection refused"}},
-                cluster=cluster_with(master_key=known),
+                cluster=cluster_with(**known),
             )
         )
         == []
@@ -205,6 +207,10 @@ def test_resumed_host_has_no_finding(known: str) -> None:
 def test_host_of_other_cluster_with_same_name_is_not_resumed() -> None:
     faulty = host(RESUMED, cluster=cluster_with(master_key="of:another"))
     assert {check for check, _ in checks(faulty)} == {"ports", "packages", "services", "leftovers"}
+
+
+def test_host_that_no_key_ties_to_this_master_is_not_resumed() -> None:
+    assert checks(host(RESUMED, cluster=cluster_with(master_key=""))) == [("leftovers", E)]
 
 
 def test_other_distribution_on_resumed_host_is_found() -> None:
@@ -224,7 +230,7 @@ FACT_BY_CHECK: dict[str, str] = {
 @pytest.mark.parametrize(("check", "fact"), FACT_BY_CHECK.items())
 def test_missing_fact_is_unknown(check: str, fact: str) -> None:
     [finding] = run_checks(host({fact: None}))
-    assert (finding.check, finding.severity) == (check, U)
+    assert (finding.check, finding.severity) == (check, E if check == "leftovers" else U)
     subject = checks_context.FACT_DESCRIPTIONS.get(fact, fact)
     assert finding.found == f"could not determine the host's {subject}"
     assert "_" not in subject
@@ -259,7 +265,10 @@ UNKNOWN: list[tuple[list[str], CheckContext]] = [
     (["etcd-inbound"], host({"listen": {}})),
     (
         ["minion-options"],
-        host({"minion_options": [["/etc/salt/minion.d/a.conf", "master_finger", "12:34"]]}),
+        host(
+            {"minion_options": [["/etc/salt/minion.d/a.conf", "master_finger", "12:34"]]},
+            cluster=cluster_with(master_key=""),
+        ),
     ),
     (["version"], host(cluster=cluster_with(unreadable_versions={"2.0"}))),
     (["mac"], host({"interfaces|host0|addresses": []})),
@@ -295,7 +304,6 @@ UNKNOWN: list[tuple[list[str], CheckContext]] = [
         ["planes"],
         host({"system": ROCKY["system"]}, cluster=cluster_with(profiles={"2.0": METALK8S_PROFILE})),
     ),
-    (["stale-node"], host(cluster=cluster_with_node(NAME, deployed=True))),
 ]
 
 
@@ -304,9 +312,13 @@ def test_incomplete_facts_are_unknown(names: list[str], context: CheckContext) -
     assert checks(context) == [(name, U) for name in names]
 
 
-def test_minion_key_that_only_root_can_read_is_unknown() -> None:
+def test_node_that_may_be_another_machine_is_an_error() -> None:
+    assert checks(host(cluster=cluster_with_node(NAME, deployed=True))) == [("stale-node", E)]
+
+
+def test_minion_key_that_only_root_can_read_is_left_to_the_privilege_check() -> None:
     faulty = host({"uid": 1000}, cluster=cluster_with(keys={NAME: "ab:cd"}))
-    assert checks(faulty) == [("privilege", E), ("stale-node", U)]
+    assert checks(faulty) == [("privilege", E)]
 
 
 @pytest.mark.parametrize(
@@ -501,9 +513,9 @@ def test_malformed_fact_raises_no_exception(fact: str, nonsense: Any) -> None:
     assert all(finding.hint.text for finding in run_checks(host({fact: nonsense})))
 
 
-def test_host_without_facts_has_only_unknown_findings() -> None:
+def test_host_without_facts_fails_only_for_its_unknown_owner() -> None:
     reported = findings.run_checks([CheckContext(hosts.node(), {}, {}, 0.0)])
-    assert {finding.severity for finding in reported} == {U}
+    assert [finding.check for finding in reported if finding.severity != U] == ["leftovers"]
     # Some checks do not apply without facts of the cluster.
     assert len(reported) >= len(CHECK_NAMES) - 5
 

@@ -35,6 +35,7 @@ def test_only_the_saltenvs_ports_of_new_roles_count(port, errors):
 def test_remains_of_the_node_that_is_wiped_first_are_accepted(wiped_node, passes):
     changes = {
         "minion_id": "old",
+        "master_key": hosts.MASTER_KEY,
         "minion_options": [["/etc/salt/minion.d/id.conf", "id", "old"]],
         "leftovers": ["/var/lib/etcd/member"],
         "ports": [2379, 10250],
