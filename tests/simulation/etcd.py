@@ -16,7 +16,7 @@ from tests.simulation.workloads import Incident
 CLUSTER_ID = 7
 # After a member has connected, etcd accepts no other for this long.
 HEALTH_INTERVAL_S = 5.0
-READS = ("list", "status")
+READS = ("list", "status", "range")
 
 
 @dataclass
@@ -32,6 +32,8 @@ class Member:
     errors: tuple[str, ...] = ()
     # False if a firewall keeps the Salt master from its client port.
     is_reachable: bool = True
+    # Whether its disk is too slow for a quorum to rely on it. Its status does not show that.
+    is_slow: bool = False
     # The node that was declared at its address when it was added.
     added_for: str = ""
 
@@ -119,7 +121,13 @@ class Etcd:
             return response | {"members": [each.as_dict() for each in self.listed.values()]}
         if not self.has_quorum:
             raise UnreachableError("etcdserver: no leader")
+        if action != "range":
+            return self._change(server, action, body, response)
+        if server.is_slow or self.listed.get(self.led_by, server).is_slow:
+            raise UnreachableError(f"etcd at {address} timed out", code="etcd-unreachable")
+        return response
 
+    def _change(self, server, action, body, response):
         if action == "add":
             member = self.add(_parse_address(body["peerURLs"][0]), body["isLearner"])
             response["member"] = member.as_dict()
