@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import logging
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 
@@ -65,15 +65,22 @@ def run_orchestration(
     sls: str,
     build_options: Callable[[], Mapping[str, object]],
     no_ops: Sequence[str] = (),
+    wait_until_safe: Callable[[], Iterable[float]] = tuple,
 ) -> Task[None]:
     """Run an orchestration as one of a node's steps. Raise DeployError if a state fails.
 
     ``build_options`` returns the ``orchestrate`` pillar for an attempt. ``no_ops`` has the IDs of
     the states to skip. If the host reboots, the orchestration is killed and starts again.
+
+    Minutes may pass between two attempts, so ``wait_until_safe`` precedes each one.
     """
     for retries in itertools.count():
         try:
-            return (yield from _run_on_same_boot(expansion, node, step, sls, build_options, no_ops))
+            return (
+                yield from _run_on_same_boot(
+                    expansion, node, step, sls, build_options, no_ops, wait_until_safe
+                )
+            )
         except DeployError as error:
             if error.code != HOST_REBOOTED_CODE or retries >= MAX_REBOOT_RETRIES:
                 raise
@@ -87,6 +94,7 @@ def _run_on_same_boot(
     sls: str,
     build_options: Callable[[], Mapping[str, object]],
     no_ops: Sequence[str],
+    wait_until_safe: Callable[[], Iterable[float]],
 ) -> Task[None]:
     """Run an orchestration, and repeat it after the failures that need no repair, except a reboot.
 
@@ -100,6 +108,9 @@ def _run_on_same_boot(
     has_retried_for_learner = False
     master_retries = 0
     while True:
+        paused_at = run.clock.monotonic()
+        yield from wait_until_safe()
+        deadline += run.clock.monotonic() - paused_at
         ensure_not_terminating(expansion, node, step)
         options = build_options()
         run.ensure_alone()

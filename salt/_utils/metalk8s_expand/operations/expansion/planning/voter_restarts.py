@@ -103,8 +103,8 @@ def _may_restart_member(
         return False
     initial_cluster = _read_initial_cluster(cluster, node_plan.name)
     if initial_cluster is None:
-        # Only the deployment can repair the kubelet that would report the Pod.
-        return False
+        # The kubelet of a node that is still joining may not have reported the Pod yet.
+        return not _is_joining(cluster, node_plan.name)
     return initial_cluster != {
         f"{member.name}={url}" for member in members if member.name for url in member.peer_urls[:1]
     }
