@@ -22,6 +22,7 @@ from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
 from metalk8s_expand.cluster.workloads.losses import Loss, LossCode
 from metalk8s_expand.deployments import detection
+from metalk8s_expand.deployments.health import monitor_peers
 from metalk8s_expand.deployments.interface.departure import DepartingNode
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.clock import Pending, Wait, poll_until
@@ -45,7 +46,6 @@ log = logging.getLogger(__name__)
 INGRESS_SERVICE = (
     "/api/v1/namespaces/metalk8s-ingress/services/ingress-nginx-control-plane-controller"
 )
-PEERS_CONFIG_MAP = "npd-wp-peers"
 SYSTEM_PODS = "/api/v1/namespaces/kube-system/pods"
 ETCD_SERVERS_FLAG = "--etcd-servers="
 # Each SLS only writes a few API objects, but compiling the pillar is slow in a large cluster.
@@ -83,28 +83,6 @@ def find_stale_ingress_addresses(kube: Kube, settings: Settings) -> list[str]:
     return [address for address in external_ips if address not in master_addresses]
 
 
-def find_stale_problem_detector_nodes(kube: Kube, _settings: Settings) -> list[str]:
-    """Return the node names in node-problem-detector's ``npd-wp-peers`` that have no Node.
-
-    MetalK8s lists the cluster's nodes in that ConfigMap, one per line.
-    """
-    config_map = explain_forbidden(
-        "read the peers of node-problem-detector",
-        lambda: kube.config_map(releases.MONITOR_NAMESPACE, PEERS_CONFIG_MAP),
-    )
-    if config_map is None:
-        return []
-    existing = {get_name(node) for node in kube.nodes()}
-    stale = []
-    data = config_map.get("data") or {}
-    for line in data.get("peers", "").splitlines():
-        entry, _, _comment = line.partition("#")
-        fields = entry.split()
-        if fields and fields[0] not in existing:
-            stale.append(sanitize(fields[0]))
-    return stale
-
-
 NODE_LISTS = (
     NodeList(
         "update-ingress",
@@ -114,11 +92,11 @@ NODE_LISTS = (
         find_stale_ingress_addresses,
     ),
     NodeList(
-        "update-problem-detector",
+        monitor_peers.UPDATE_KIND,
         None,
-        f"the ConfigMap {releases.MONITOR_NAMESPACE}/{PEERS_CONFIG_MAP}",
+        f"the ConfigMap {releases.MONITOR_NAMESPACE}/{monitor_peers.CONFIG_MAP}",
         releases.NETWORK_PEERS,
-        find_stale_problem_detector_nodes,
+        lambda kube, _settings: monitor_peers.find_stale_entries(kube),
     ),
 )
 
