@@ -6,7 +6,7 @@ survive, so that a later guard cannot hide the loss of an earlier one.
 
 from __future__ import annotations
 
-from tests.simulation import world
+from tests.simulation import unknowns, world
 from tests.simulation.events import DESTRUCTIVE
 from tests.simulation.faults import STOP
 from tests.simulation.storage import is_out_of_service
@@ -63,6 +63,7 @@ def find_hazards(cluster, action, name):
             yield KUBELET_IS_BACK
     if address := cluster.addresses.get(name):
         yield from _find_control_plane_hazards(cluster, action, address)
+    yield from unknowns.find_hazards(cluster, action, name)
 
 
 def _find_control_plane_hazards(cluster, action, address):

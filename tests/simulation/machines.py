@@ -59,6 +59,8 @@ class Machine:
     # Whether /var/lib/kubelet is a link, whose target survives a reset.
     has_linked_data: bool = False
     lacks_systemd: bool = False
+    # The facts that the preflight does not get in time, as if a mount hung.
+    unknown_facts: tuple[str, ...] = ()
     # The ID and the version in its os-release.
     system: str = "rocky 9.6"
     # Whether MetalK8s 133 has left its OS grains.
