@@ -557,7 +557,9 @@ class TestOrphanedMember:
         registered = manifest.build_new_node_object(
             config_settings.parse(CONTROL_PLANE).node("e-1")
         )
-        runner = make_runner(registered, pillar={**NO_SNAPSHOT, "nodes": nodes})
+        runner = make_runner(
+            registered, pillar={**NO_SNAPSHOT, "nodes": nodes, "adjust_deployment": False}
+        )
         journal.writer(runner.cluster.kube, epoch=0).step_started("e-1", "deploy")
         job = {"jid": "44", "fun": "state.sls"}
         runner.cluster.salt.every = lambda name: [job] if name == "e-1" and running() else True

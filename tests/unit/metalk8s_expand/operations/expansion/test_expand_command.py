@@ -433,7 +433,9 @@ def test_copy_of_snapshot_without_its_mount_adds_no_member(
 ) -> None:
     (tmp_path / "mount").mkdir()
     places = {"directory": str(tmp_path / "snapshots"), "copy_to": str(tmp_path / "mount")}
-    runner = make_runner(pillar={**CONTROL_PLANE, "etcd_snapshot": places})
+    runner = make_runner(
+        pillar={**CONTROL_PLANE, "etcd_snapshot": places, "adjust_deployment": False}
+    )
     jobs = jobs_of(runner)
     runner.cluster.etcd.put(voter(1, name="boot", client_url="https://127.0.0.1:1"))
     with (
@@ -457,7 +459,7 @@ def test_decision_asks_etcd_once_and_the_guard_asks_again(
         **other["status"],
         "addresses": [{"type": "InternalIP", "address": "192.0.2.1"}],
     }
-    runner = make_runner(other, pillar={**NO_SNAPSHOT, "nodes": nodes})
+    runner = make_runner(other, pillar={**NO_SNAPSHOT, "nodes": nodes, "adjust_deployment": False})
     jobs, etcd = jobs_of(runner), runner.cluster.etcd
     listed = mock.Mock(side_effect=lambda: MemberList(0, tuple(etcd.members())))
     with (

@@ -183,7 +183,13 @@ class TestOneOddNode:
 
 def test_stop_during_the_first_member_is_no_failure(make_runner: MakeRunner, jobs_of: Any) -> None:
     second = {"profile": "member", "address": "192.0.2.10"}
-    runner = make_runner(pillar={**NO_SNAPSHOT, "nodes": {**CONTROL_PLANE["nodes"], "e-2": second}})
+    runner = make_runner(
+        pillar={
+            **NO_SNAPSHOT,
+            "nodes": {**CONTROL_PLANE["nodes"], "e-2": second},
+            "adjust_deployment": False,
+        }
+    )
     jobs = jobs_of(runner)
     jobs.deployed = lambda name: (runner.cluster.deployed(name), runner.stop())
     report = runner.expand("e-1,e-2")
@@ -240,7 +246,9 @@ def test_restart_of_the_master_removes_the_unresponsive_learner_and_keeps_the_no
     make_runner: MakeRunner, jobs_of: Any
 ) -> None:
     nodes = {"cp-1": {"profile": "control-plane", "address": "192.0.2.9"}}
-    runner = make_runner(infra("other"), pillar={**NO_SNAPSHOT, "nodes": nodes})
+    runner = make_runner(
+        infra("other"), pillar={**NO_SNAPSHOT, "nodes": nodes, "adjust_deployment": False}
+    )
     jobs, etcd = jobs_of(runner), runner.cluster.etcd
     jobs.returns["cp-1"] = DEAD
     start = jobs.start
@@ -265,7 +273,9 @@ def test_run_waits_for_no_pod_of_a_failed_deployment(
 ) -> None:
     """Its kubelet is Ready, and the deployment has ended before it wrote the API server's Pod."""
     nodes = {"cp-1": {"profile": "control-plane", "address": "192.0.2.9"}}
-    runner = make_runner(infra("other"), pillar={**PILLAR, "nodes": nodes})
+    runner = make_runner(
+        infra("other"), pillar={**PILLAR, "nodes": nodes, "adjust_deployment": False}
+    )
     jobs, begun = jobs_of(runner), clock.now()
     jobs.returns["cp-1"] = FAILURE
     jobs.also_deployed.add("cp-1")
