@@ -64,8 +64,9 @@ def _checks() -> str:
     introduction = (
         "A run checks all hosts before it changes any, and `preflight` runs only these checks. Each"
         " finding says how to fix it. Only an `error` stops a run; `unknown` means that the check"
-        " could not tell. To skip a check, list its name in `preflight:skip`, either for all nodes"
-        " or for one."
+        " could not tell. For `leftovers` and `stale-node`, which protect other clusters and nodes,"
+        " that is an error. To skip a check, list its name in `preflight:skip`, either for all"
+        " nodes or for one."
     )
     table = format_table(("Check", "Severity", "What it checks", "Thresholds"), rows)
     return f"## Preflight checks\n\n{introduction}\n\n{table}"

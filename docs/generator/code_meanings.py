@@ -225,8 +225,8 @@ MEANINGS = {
         " working master."
     ),
     "inspection-failed": (
-        "The host cannot be prepared now because its saltenv's deployment could not be inspected."
-        " Try again."
+        "The saltenv's deployment could not be inspected, or is not recognized. So the host cannot"
+        " be prepared, or the node cannot join etcd safely."
     ),
     "internal-error": "An unexpected error occurred. Please report it as a bug.",
     "interpreter-died": (

@@ -26,7 +26,7 @@ OUTSIDE_CAUSES = {
     # A host, a program or a network is broken.
     *("api-unreachable", "etcd-unreachable", "host-down", "ssh-unreachable", "hosts-unreachable"),
     *("login-failed", "pod-network-unavailable", "pod-route-missing", "probe-failed"),
-    *("wrong-kubelet-version", "voter-restart-unsafe", "preflight-failed"),
+    *("wrong-kubelet-version", "voter-restart-unsafe", "preflight-failed", "inspection-failed"),
     # Only the operator can find out which machine this is, or switch it off.
     *("host-is-missing", "leftovers-files", "node-is-alive"),
     # The users' Pods do not leave.

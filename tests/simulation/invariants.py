@@ -4,7 +4,16 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from tests.simulation import advice, goals, hazards, losses, replica_sets, workloads, world
+from tests.simulation import (
+    advice,
+    goals,
+    hazards,
+    losses,
+    replica_sets,
+    unknowns,
+    workloads,
+    world,
+)
 from tests.simulation.events import DESTRUCTIVE, Event, select_destructive
 from tests.simulation.faults import TRANSIENT
 from tests.simulation.world import HOST_DIES
@@ -242,9 +251,8 @@ def keeps_a_replica_of_the_dns(cluster, outcome):
 
 def keeps_workloads_off_unverified_nodes(cluster, outcome):
     for incident in outcome.incidents:
-        # A Pod test that cannot run does not hold a node back.
-        is_inconclusive = _has_fault(outcome, *TRANSIENT, HOST_DIES)
-        is_broken = incident.kind == workloads.DISCONNECTED and not is_inconclusive
+        # If its only other peer dies, the Pod test has no control.
+        is_broken = incident.kind == workloads.DISCONNECTED and not _has_fault(outcome, HOST_DIES)
         if is_broken or incident.kind == workloads.UNVERIFIED:
             yield str(incident)
 
@@ -272,6 +280,7 @@ def leaves_its_result_as_the_latest(cluster, outcome):
 
 AFTER_EVERY_COMMAND = (
     leaves_its_result_as_the_latest,
+    unknowns.rests_on_no_unknown,
     keeps_the_control_plane,
     destroys_only_named_nodes,
     keeps_one_writer,

@@ -8,15 +8,16 @@ from pathlib import Path
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from tests.fakes.nodes import write_labels
 from tests.fakes.pods import EMPTY
+from tests.simulation import unknowns
 from tests.simulation.cluster import LONG_PAUSE_S, METALK8S, SPARE_ADDRESS, Cluster
 from tests.simulation.machines import API_SERVER, KUBELET, MINION
 from tests.simulation.operator import Operator
 from tests.simulation.replica_sets import DNS
 from tests.simulation.workloads import name_pod
 
-SITUATIONS = {}
+SITUATIONS = {**unknowns.SITUATIONS}
 # Their commands cannot succeed as they are, so only the advice is of interest.
-REFUSALS = {}
+REFUSALS = {**unknowns.REFUSALS}
 STARTUP_TAINT = {"key": "example.com/agent-not-ready", "effect": "NoExecute"}
 
 

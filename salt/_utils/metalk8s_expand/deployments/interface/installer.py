@@ -10,7 +10,6 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.traits import Adjustments, PreparationStates, Traits
-from metalk8s_expand.platform.hints import Text
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.minions import Minions
@@ -23,7 +22,7 @@ class AdjustmentPlan:
     """How to deploy some nodes without disrupting the cluster. The keys are node names."""
 
     adjustments: Mapping[str, Adjustments] = field(default_factory=dict)
-    blockers: Mapping[str, Text] = field(default_factory=dict)
+    blockers: Mapping[str, Problem] = field(default_factory=dict)
     # The disruptions that cannot be avoided.
     warnings: Sequence[Problem] = ()
 

@@ -198,12 +198,12 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     yield from cordons.hold_for_deployment(expansion, node.name)
     if expansion.options.probe is not False:
         yield from pod_verification.mark_pending(expansion, node.name)
-    yield from _recheck_control_plane(expansion, node)
     _record_start(expansion, node)
     # From here on, the host may have the cluster's secrets.
     prepared_hosts.forget(expansion.run.cluster, node.name)
+    recheck = partial(_recheck_control_plane, expansion, node)
     deployment = run_orchestration(
-        expansion, node, StepName.DEPLOY, ORCHESTRATION, lambda: options, no_ops
+        expansion, node, StepName.DEPLOY, ORCHESTRATION, lambda: options, no_ops, recheck
     )
     yield from pod_verification.start_peer_during(expansion, node.name, deployment)
     if learner := expansion.learners.get(node.name):
@@ -215,11 +215,12 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
 
 
 def _recheck_control_plane(expansion: Expansion, node: NodeSpec) -> Task[None]:
-    """Repeat the health step before deploying an etcd node that does not join as a learner.
+    """Repeat the health step before deploying an etcd node, unless its member is a learner.
 
     The deployment may restart a voter, and another member may have failed since the first check.
     """
-    if node.is_etcd and node.name not in expansion.learners:
+    learner = expansion.learners.get(node.name)
+    if node.is_etcd and (learner is None or learner.is_voter):
         yield from wait_for_control_plane(expansion, node)
 
 

@@ -298,6 +298,7 @@ def explain_forbidden(what: str, request: Callable[[], Result]) -> Result:
         raise UnreachableError(
             f"the master may not {what}: {error.message}",
             code="api-forbidden",
+            retry=error.retry,
             cause=error.cause,
             hint=error.hint or Repairs().grant_permissions(),
         ) from error

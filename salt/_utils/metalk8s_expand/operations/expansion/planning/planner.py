@@ -235,7 +235,7 @@ class _Stages:
 
     def _plan_adjustments(self, nodes: Sequence[NodeSpec]) -> AdjustmentPlan:
         adjustments: dict[str, Adjustments] = {}
-        blockers: dict[str, Text] = {}
+        blockers: dict[str, Problem] = {}
         warnings: list[Problem] = []
         members = self.snapshot.members or ()
         for installer, group in group_by_installer(self.cluster, nodes).items():
