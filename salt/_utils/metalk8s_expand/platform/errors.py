@@ -15,7 +15,7 @@ from metalk8s_expand.platform.hints import (
     serialize_commands,
 )
 from metalk8s_expand.platform.problems import Problem, ProblemData, to_problem
-from metalk8s_expand.platform.redaction import redact_keys, redact_value
+from metalk8s_expand.platform.remote.redact_logs import redact
 from metalk8s_expand.platform.sanitize import (
     MAX_TEXT_LENGTH,
     escape_control_chars,
@@ -69,8 +69,13 @@ class ErrorData(TypedDict):
     text: str
 
 
-def _clean_quoted_input(text: str) -> str:
-    return sanitize(redact_keys(text), MAX_MESSAGE_LENGTH)
+def _sanitize_message(text: str) -> str:
+    return sanitize(text, MAX_MESSAGE_LENGTH)
+
+
+def _sanitize_hint(text: str) -> str:
+    # A command for thousands of nodes must stay whole.
+    return escape_control_chars(redact(text))
 
 
 def _make_safe_to_print(value: object) -> object:
@@ -81,7 +86,7 @@ def _make_safe_to_print(value: object) -> object:
     if isinstance(value, int):
         value = sanitize_json(value)
     text = value if isinstance(value, str) else repr(value)
-    redacted = redact_value(text)
+    redacted = redact(text)
     # A value from a file can be megabytes long.
     if len(redacted) > MAX_TEXT_LENGTH:
         return redacted[:MAX_TEXT_LENGTH] + "…"
@@ -106,9 +111,9 @@ class InvalidField:
 
     def __post_init__(self) -> None:
         # These strings may quote keys and values from a file or an API object.
-        object.__setattr__(self, "path", _clean_quoted_input(str(self.path)))
-        object.__setattr__(self, "message", _clean_quoted_input(self.message))
-        object.__setattr__(self, "hint", Hint(self.hint).transform(_clean_quoted_input))
+        object.__setattr__(self, "path", _sanitize_message(str(self.path)))
+        object.__setattr__(self, "message", _sanitize_message(self.message))
+        object.__setattr__(self, "hint", Hint(self.hint).transform(_sanitize_message))
         object.__setattr__(self, "value", _make_safe_to_print(self.value))
 
     def __str__(self) -> str:
@@ -136,7 +141,7 @@ class InvalidField:
 def _sanitize_problem(problem: InvalidField | Problem) -> InvalidField | Problem:
     if isinstance(problem, InvalidField):
         return problem
-    return to_problem(problem).transform(lambda text: sanitize(text, MAX_MESSAGE_LENGTH))
+    return to_problem(problem).transform(_sanitize_message)
 
 
 def _serialize_problem_details(problem: InvalidField | Problem) -> ProblemData:
@@ -182,13 +187,11 @@ class ExpandError(Exception):
         cause: str | None = None,
     ) -> None:
         # The message together with the commands in it.
-        self.headline: Final = Hint(message).transform(
-            lambda text: sanitize(text, MAX_MESSAGE_LENGTH)
-        )
+        self.headline: Final = Hint(message).transform(_sanitize_message)
         self.message: Final = self.headline.text
         super().__init__(self.message)
-        self.node: Final = None if node is None else escape_control_chars(node)
-        self.hint: Final = None if hint is None else Hint(hint).transform(escape_control_chars)
+        self.node: Final = None if node is None else _sanitize_message(str(node))
+        self.hint: Final = None if hint is None else Hint(hint).transform(_sanitize_hint)
         self.log: Final = None if log is None else Hint(log)
         self.problems: Final = tuple(_sanitize_problem(problem) for problem in problems)
         self.job: Final = job
@@ -259,32 +262,12 @@ class SettingsError(ExpandError):
     code = "invalid-input"
 
     def __init__(
-        self,
-        message: Text,
-        *,
-        node: str | None = None,
-        hint: Text | None = None,
-        problems: Sequence[InvalidField | Problem] = (),
-        **kwargs: Any,
+        self, message: Text, *, problems: Sequence[InvalidField | Problem] = (), **kwargs: Any
     ) -> None:
-        # These messages quote the operator's input, which may be a misplaced secret.
-        redacted_problems: list[InvalidField | Problem] = [
-            problem
-            if isinstance(problem, InvalidField)
-            else to_problem(problem).transform(redact_keys)
-            for problem in problems[:MAX_PROBLEMS]
-        ]
+        listed = list(problems[:MAX_PROBLEMS])
         if len(problems) > MAX_PROBLEMS:
-            redacted_problems.append(
-                to_problem(f"and {len(problems) - MAX_PROBLEMS} more problems")
-            )
-        super().__init__(
-            Hint(message).transform(redact_keys),
-            node=node and _clean_quoted_input(str(node)),
-            hint=hint and Hint(hint).transform(redact_keys),
-            problems=redacted_problems,
-            **kwargs,
-        )
+            listed.append(to_problem(f"and {len(problems) - MAX_PROBLEMS} more problems"))
+        super().__init__(message, problems=listed, **kwargs)
 
 
 class PreflightError(ExpandError):

@@ -1,11 +1,14 @@
-"""Truncate and escape text from other systems before it is stored or printed."""
+"""Redact, truncate and escape text from other systems before it is stored or printed."""
 
 from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
+
+from metalk8s_expand.platform.remote.redact_logs import redact, redact_lines
 
 # The default limit, in characters, for a string from another host, program or file.
 MAX_TEXT_LENGTH = 2_000
@@ -19,6 +22,10 @@ _ESCAPED_CATEGORIES = ("Cc", "Cf", "Zl", "Zp", "Cs")
 _PARTIAL_LAST_WORD = re.compile(r" \S{0,60}\Z")
 _PARTIAL_FIRST_WORD = re.compile(r"\A\S{0,60} ")
 _ERROR_NUMBER = re.compile(r"\[Errno -?[0-9]+\] ")
+# A name, an IPv4 address or a path. The library acts on these, so they are never taken for a token.
+_NAME = re.compile(r"[a-z0-9./_-]*")
+_PEM_MARKER = re.compile("-----(?:BEGIN|END) ")
+_JINJA_START = re.compile(r"\{(?=[{%#])")
 
 
 def escape_control_chars(value: object) -> str:
@@ -44,14 +51,30 @@ def escape_lines(text: str) -> str:
     return "\n".join(map(escape_control_chars, text.split("\n")))
 
 
+def escape_jinja(text: str) -> str:
+    """Escape what Salt would run if the operator saved this output as an SLS.
+
+    Jinja comes before YAML, so neither a comment nor quotes protect anything.
+    """
+    return _JINJA_START.sub(r"\\x7b", text)
+
+
 def sanitize(value: object, max_length: int = MAX_TEXT_LENGTH) -> str:
     """Make a string from another host, program or file safe to store and to print.
 
-    Call this wherever such a string enters the library. Control characters are escaped. A string
+    Call this wherever such a string enters the library. Do not cut or split it first: a part of a
+    secret cannot be recognized. Secrets are redacted, and control characters are escaped. A string
     longer than ``max_length`` loses its middle, because programs tend to say what they did at the
     start and why they failed at the end.
     """
-    text = str(value)
+    return _shorten(_redact_unless_name(str(value)), max_length)
+
+
+def _redact_unless_name(text: str) -> str:
+    return text if _NAME.fullmatch(text) else redact(text)
+
+
+def _shorten(text: str, max_length: int = MAX_TEXT_LENGTH) -> str:
     if len(text) > max_length:
         half = max_length // 2
         head = _PARTIAL_LAST_WORD.sub("", text[: half + 1])[:half]
@@ -65,20 +88,35 @@ def quote_error(error: object) -> str:
     return sanitize(_ERROR_NUMBER.sub("", str(error)))
 
 
-def sanitize_json(value: Any, depth: int = MAX_DEPTH) -> Any:
+def sanitize_json(value: Any) -> Any:
     """Apply ``sanitize`` to every string in parsed JSON, including the keys.
 
-    Huge integers and values nested deeper than ``depth`` are replaced with a description, which
-    schema validation then reports.
+    Huge integers and values nested too deeply are replaced with a description, which schema
+    validation then reports.
     """
+    return _clean_json(value, _shorten, MAX_DEPTH)
+
+
+def redact_json(value: Any) -> Any:
+    """Like ``sanitize_json``, for strings that are yet to be parsed and must stay whole."""
+    return _clean_json(value, str, MAX_DEPTH)
+
+
+def _clean_json(value: Any, finish: Callable[[str], str], depth: int) -> Any:
     if isinstance(value, str):
-        return sanitize(value)
+        return finish(_redact_unless_name(value))
     if isinstance(value, int):
         return value if -MAX_INTEGER < value < MAX_INTEGER else "a number of too many digits"
     if not isinstance(value, (Mapping, list, tuple)):
         return value
     if not depth:
         return "a value that is nested too deeply"
+    clean = partial(_clean_json, finish=finish, depth=depth - 1)
     if isinstance(value, Mapping):
-        return {sanitize(key): sanitize_json(item, depth - 1) for key, item in value.items()}
-    return [sanitize_json(item, depth - 1) for item in value]
+        return {clean(str(key)): clean(item) for key, item in value.items()}
+    return list(map(finish, redact_lines(value)) if _has_pem_lines(value) else map(clean, value))
+
+
+def _has_pem_lines(items: Sequence[Any]) -> bool:
+    """On its own, a line of a certificate cannot be told from one of a private key."""
+    return all(isinstance(item, str) for item in items) and any(map(_PEM_MARKER.search, items))

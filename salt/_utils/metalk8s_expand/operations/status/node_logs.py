@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import TypedDict
 
 from metalk8s_expand.platform.enums import StrEnum
-from metalk8s_expand.platform.remote.redact_logs import redact_for_display
+from metalk8s_expand.platform.remote.redact_logs import redact_lines
 from metalk8s_expand.platform.sanitize import sanitize
 
 # The limit for a returned line, in characters. A single log line can hold an entire document.
@@ -77,7 +77,7 @@ def sanitize_logs(response: object, max_lines: int) -> list[LogPart] | None:
                 times=_parse_repeat_counts(raw_part.get("times"), max_lines, len(lines)),
                 left_out=_parse_count(raw_part.get("left_out"), default=0),
                 cut=bool(raw_part.get("cut")) or len(raw_lines) > max_lines,
-                problem=_sanitize_lines([str(problem)])[0] if problem else None,
+                problem=sanitize(problem) if problem else None,
                 state=_sanitize_state(raw_part.get("state")),
             )
         )
@@ -109,7 +109,7 @@ def _sanitize_state(value: object) -> list[str]:
 
 def _sanitize_lines(lines: Sequence[str]) -> list[str]:
     sanitized = []
-    for line in redact_for_display(lines):
+    for line in redact_lines(lines):
         text = sanitize(line)
         if len(text) > MAX_LINE_LENGTH:
             text = f"{text[:MAX_LINE_LENGTH]}…"

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
+import base64
+import hashlib
 import json
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from metalk8s_expand.platform.remote.redact_logs import (
-    MAX_SCANNED_LENGTH,
-    REDACTED,
-    REDACTED_KEY,
-    redact_lines,
-)
+from metalk8s_expand.platform.remote.redact_logs import REDACTED, REDACTED_KEY, redact_lines
+from metalk8s_expand.platform.sanitize import sanitize, sanitize_json
 from tests.timing import assert_scales_linearly
 
 PEM = ["-----BEGIN RSA PRIVATE KEY-----", "MIIEpAIBAAKCAQEA7" * 3, "cXdlcnR5dWlvcA==", "-----END RSA PRIVATE KEY-----"]  # fmt: skip
@@ -50,6 +48,10 @@ def test_value_of_secret_name_is_left_out_in_every_notation(
         json.dumps({"log": document}, ensure_ascii=False),
         json.dumps({"log": json.dumps({"log": document}, ensure_ascii=False)}, ensure_ascii=False),
         repr({name: secret}),
+        repr([(name, secret)]),
+        json.dumps(repr([(name, secret.encode())]), ensure_ascii=False),
+        json.dumps({"name": name, "value": secret}, ensure_ascii=False),
+        f"EnvVar{{Name:{name},Value:{secret},ValueFrom:nil}}",
     ):
         assert "Qx7" not in cleaned(prefix + text), text
         assert "9zK" not in cleaned(prefix + text), text
@@ -137,25 +139,85 @@ def test_ordinary_line_stays(line: str) -> None:
     assert cleaned(line) == line
 
 
+def encode(seed: str) -> str:
+    return base64.b64encode(hashlib.sha384(seed.encode()).digest()).decode()
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "https://ops:Qx7@9zK@mirror/a",
+        "https://ops:Qx7/9zK@mirror/a",
+        "https://Qx79zK@mirror/a",
+        "https://mirror/a?access_token=Qx79zK",
+        "ops:Qx79zK@mirror",
+        "curl -u ops:Qx79zK https://mirror",
+        "keys:\n  - secret: |\n      Qx7\n      9zK",
+        '{"tokens":["Qx7", "9zK"]}',
+        '{"example.com/password": "Qx79zK"}',
+        "password: the Qx79zK",
+        f"{encode('a')}\nQx7{encode('b')}\n9zKa",
+        f"{'x ' * 490}https://ops:Qx7{'a' * 100}9zK@mirror {'x ' * 1000}",
+    ],
+)
+def test_any_text_loses_its_secrets_before_it_is_shortened(text: str) -> None:
+    once = sanitize(text)
+    assert "Qx7" not in once
+    assert "9zK" not in once
+    assert len(once) > 2000 or sanitize(once) == once
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        "node01.k8sproductionlab",
+        "salt-run metalk8s_expand.expand node01.internalcluster1,vault-secret redeploy=True",
+        "node token: its kubelet is not Ready",
+        "metalk8s_expand:nodes:token:address",
+        'failed to fetch token: serviceaccounts "web" is forbidden',
+        'volume "db-secret" : secret "db-secret" not found',
+        "invalid bearer token",
+        "echo ops 'ALL=(ALL) NOPASSWD:ALL'",
+        "kubectl taint node w-1 secret=yes:NoSchedule- token:NoExecute-",
+        "signing_private_key: /etc/kubernetes/pki/ca.key",
+        "https://[2001:db8::1]:2380",
+        "ssh://root@192.0.2.1:22",
+        f"https://registry:5000/pause:3.10@sha256:{'9f' * 32}",
+        f"pause:3.10@sha256:{'9f' * 32}",
+        f"containerID={'9f' * 32}",
+        f"sha512-{encode('a')}",
+        f"SHA256:{encode('a')[:43]}",
+        ":".join(["9f"] * 32),
+        f"ssh-rsa AAAAB3NzaC1yc2E{encode('a') * 6} root@host",
+        f"/srv/Data/of/the/Team/{'Archive' * 10}",
+        ["-----BEGIN CERTIFICATE-----", encode("a"), "YQ==", "-----END CERTIFICATE-----"],
+        {"labels": {"secret": "high"}},
+    ],
+)
+def test_data_stays(value: object) -> None:
+    assert sanitize_json(value) == value
+
+
+def test_public_key_stays_and_private_key_does_not() -> None:
+    public = ["-----BEGIN PUBLIC KEY-----", encode("a"), encode("b"), "-----END PUBLIC KEY-----"]
+    assert sanitize(sanitize("\n".join(public))) == "\\n".join(public)
+    assert sanitize_json(PEM) == [REDACTED_KEY]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "piece",
     [
         "-", "--", "a-", "a.", "eyJ-", "-----BEGIN PRIVATE KEY-----", "-----BEGIN A", "token", "--token ",
         "a://", "password: ", "\\", '"', "cookie ", "authorization", "tls.key", ":", " ", "basic ",
+        "//a:", "//", "@", "a:", "a@", "https://a@", "('token', ", "token=", "token:\n", "\n ", "A" * 63 + " ",
+        "aB" * 32 + "\\n", "BEGIN CERTIFICATE-----", "END PRIVATE KEY\n", "token,value", " -u a", "\t", "aB",
     ],
 )  # fmt: skip
 def test_time_does_not_grow_with_the_square_of_the_length(piece: str) -> None:
     """A program of a host can print any line."""
 
-    def redact(length: int) -> None:
-        [redacted] = redact_lines([piece * (length // len(piece))])
-        assert len(redacted) <= 2 * MAX_SCANNED_LENGTH
-
-    def redact_repeatedly(length: int) -> None:
-        for _ in range(10):
-            redact(length)
-
-    assert_scales_linearly(redact, 200_000)
-    # Most rules see only this much of a line, so the long input says nothing about them.
-    assert_scales_linearly(redact_repeatedly, MAX_SCANNED_LENGTH)
+    for start in ("", "password ", "token: ", "http://a:"):
+        assert_scales_linearly(
+            lambda length, start=start: sanitize(start + piece * (length // len(piece))), 100_000
+        )

@@ -17,6 +17,7 @@ from metalk8s_expand.platform.console.names import MAX_FIRST_NAMES
 from metalk8s_expand.platform.hints import Hint, Text, join_hints, load_hint
 from metalk8s_expand.platform.parsing.schema import as_mapping
 from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
+from metalk8s_expand.platform.remote.redact_logs import redact
 from metalk8s_expand.platform.salt.states.no_op_states import UNCHANGED_STATE
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -255,7 +256,8 @@ def summarize_return(value: object) -> str:
     escaped, as they are in the results of ``Minions.run_job``.
     """
     text = PYTHON_WARNING.sub("", str(value).replace("\\n", "\n"))
-    text = COMMAND_CONTEXT.sub("", text)
+    # The rules need the lines, and the markers of a key, before any are dropped or joined.
+    text = redact(COMMAND_CONTEXT.sub("", text))
     lines = SOURCE_EXCERPT.split(text, maxsplit=1)[0].strip().splitlines()
     lines = [line for line in lines if not ROUTINE_LINE.match(line.strip())]
     traceback_starts = [index for index, line in enumerate(lines) if TRACEBACK in line]
