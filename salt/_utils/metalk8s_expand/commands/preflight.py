@@ -39,7 +39,8 @@ from metalk8s_expand.platform.console.launcher_form import adapt_text
 from metalk8s_expand.platform.errors import ExpandError, UnreachableError
 from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.problems import serialize_details, serialize_texts, to_problem
-from metalk8s_expand.platform.sanitize import sanitize
+from metalk8s_expand.platform.remote.redact_logs import redact
+from metalk8s_expand.platform.sanitize import escape_jinja
 from metalk8s_expand.platform.ssh import key_scan
 from metalk8s_expand.platform.ssh.host_keys import HostKey
 from metalk8s_expand.platform.ssh.process import run_on_all
@@ -128,7 +129,7 @@ def host_keys(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
         "retcode": UnreachableError.retcode if unreachable else 0,
     }
     text = render_host_keys(data) if settings.nodes else describe_empty_declaration(ctx.opts).text
-    return ctx.render(lambda _: adapt_text(text), data)
+    return ctx.render(lambda _: escape_jinja(adapt_text(text)), data)
 
 
 def _select_verified(
@@ -214,7 +215,7 @@ def _build_scan_error(target: Target, scan: key_scan.Scan) -> UnreachableError:
         cause=failure.cause if failure else None,
         node=target.name,
         problems=[
-            to_problem(sanitize(line)) for line in scan.output.splitlines()[-MAX_OUTPUT_LINES:]
+            to_problem(line) for line in redact(scan.output).splitlines()[-MAX_OUTPUT_LINES:]
         ],
         hint=failure.format_hint(target) if failure else diagnose,
     )
@@ -230,4 +231,4 @@ def _format_pillar_entry(name: str, entry: Mapping[str, Any], host_key: str) -> 
     plain_entry = json.loads(json.dumps({**entry, "ssh": ssh_options}))
     value = yaml.safe_dump(plain_entry, default_flow_style=True, width=math.inf, sort_keys=False)
     quoted_name = yaml.safe_dump(name).splitlines()[0]
-    return f"{quoted_name}: {value.strip()}"
+    return escape_jinja(f"{quoted_name}: {value.strip()}")

@@ -31,6 +31,7 @@ from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.problems import label_with_node, serialize_details, serialize_texts
 from metalk8s_expand.platform.salt.master import get_pillar_id
 from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY, read_declared_pillar
+from metalk8s_expand.platform.sanitize import escape_control_chars, escape_jinja
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.plans import build_rejection
 
@@ -114,7 +115,12 @@ def declare(ctx: CommandContext, nodes: Names = None) -> Result | str:
             code="node-not-describable",
             node=", ".join(rejected),
             problems=[
-                label_with_node("node-not-describable", name, description.undescribed[name])
+                # The operator may have redirected the output to the pillar.
+                label_with_node(
+                    "node-not-describable",
+                    name,
+                    description.undescribed[name].transform(escape_jinja),
+                )
                 for name in rejected
             ],
             hint=Hint("fix these problems, or leave the Nodes out: ", build_command("declare")),
@@ -164,13 +170,15 @@ def render_declaration(description: GeneratedPillar, master_id: str) -> str:
 
     count = len(description.pillar["nodes"])
     noun = "Node" if count == 1 else "Nodes"
-    lines = [f"# {count} {noun} as the cluster has them, for the pillar of {master_id}."]
+    comments = [f"{count} {noun} as the cluster has them, for the pillar of {master_id}."]
     for name, reason in description.undescribed.items():
-        lines.append(f"# {name} is not described: {reason.text}")
+        comments.append(f"{name} is not described: {reason.text}")
     for name, omitted in description.left_out.items():
-        lines.append(f"# {name} keeps these without declaring them: {', '.join(omitted)}")
+        comments.append(f"{name} keeps these without declaring them: {', '.join(omitted)}")
+    # A line break would end the comment.
+    lines = [f"# {escape_control_chars(comment)}" for comment in comments]
     # The width keeps long values, such as host keys, on one line.
     body = yaml.safe_dump(
         {PILLAR_KEY: description.pillar}, sort_keys=False, default_flow_style=False, width=10_000
     )
-    return "\n".join([*lines, body]).rstrip("\n")
+    return escape_jinja("\n".join([*lines, body]).rstrip("\n"))

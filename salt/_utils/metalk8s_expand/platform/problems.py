@@ -81,14 +81,11 @@ class Problem:
 
         Use this to escape, truncate or redact a message without losing its fields.
         """
-        # Limits and secrets apply to the text as a whole, not to each part.
-        whole = Hint(self).transform(function)
-        prefix = function(self.prefix)
-        if not whole.text.startswith(prefix):
-            prefix = ""
+        # The prefix is kept apart, or a message about a node named "token" would be its secret.
         node = None if self.node is None else function(self.node)
-        start, *rest = whole.split_at_commands()
-        return Problem(self.code, Hint(str(start).removeprefix(prefix), *rest), node, prefix)
+        return Problem(
+            self.code, Hint(self.message).transform(function), node, function(self.prefix)
+        )
 
     def as_dict(self) -> ProblemData:
         return {

@@ -16,8 +16,9 @@ MAX_TEXT_LENGTH = 2_000
 MAX_INTEGER = 2**63
 # No legitimate response is nested more deeply.
 MAX_DEPTH = 50
-# Unicode's control and format characters, line and paragraph separators, and surrogates.
-_ESCAPED_CATEGORIES = ("Cc", "Cf", "Zl", "Zp", "Cs")
+# Unicode's control and format characters, line and paragraph separators, surrogates, and unassigned
+# code points, some of which YAML rejects even in a comment.
+_ESCAPED_CATEGORIES = ("Cc", "Cf", "Zl", "Zp", "Cs", "Cn")
 # A text is shortened between words, unless a word is unusually long.
 _PARTIAL_LAST_WORD = re.compile(r" \S{0,60}\Z")
 _PARTIAL_FIRST_WORD = re.compile(r"\A\S{0,60} ")

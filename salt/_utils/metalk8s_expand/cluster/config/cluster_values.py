@@ -8,7 +8,6 @@ describes its cluster in the pillar key ``metalk8s:cluster``.
 from __future__ import annotations
 
 import ipaddress
-import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypedDict
@@ -41,7 +40,6 @@ API_VERSIONS = ("metalk8s.scality.com/v1alpha2", "metalk8s.scality.com/v1alpha3"
 DEFAULT_NETWORKS = {POD: "10.233.0.0/16", SERVICE: "10.96.0.0/12"}
 DEFAULT_MTU = "1460"
 # The user name and password in a proxy URL.
-_CREDENTIALS = re.compile(r"//[^/@\s]*@")
 
 
 class SourcedValueData(TypedDict):
@@ -194,7 +192,7 @@ class _SourceReader:
     def read_proxies(self, document: Mapping[str, Any]) -> None:
         proxies = self.get_mapping(document, "proxies")
         for name, key in PROXIES.items():
-            self._read(key, f"proxies:{name}", proxies.get(name), _parse_proxy)
+            self._read(key, f"proxies:{name}", proxies.get(name), _parse_string)
 
     def read_string(self, key: str, value: object) -> None:
         self._read(key, key, value, _parse_string)
@@ -217,7 +215,7 @@ class _SourceReader:
             self.values[key] = SourcedValue(parsed, self.source)
 
     def _add_problem(self, path: str, value: object, expected: str) -> None:
-        actual = _mask_credentials(sanitize(value))
+        actual = sanitize(value)
         self.problems.append(to_problem(f"{path} in {self.source} is {actual}, and not {expected}"))
 
 
@@ -238,11 +236,3 @@ def _parse_string(value: object) -> str:
     if not isinstance(value, str) or not value.strip():
         raise ValueError("a string")
     return sanitize(value.strip())
-
-
-def _parse_proxy(value: object) -> str:
-    return _mask_credentials(_parse_string(value))
-
-
-def _mask_credentials(text: str) -> str:
-    return _CREDENTIALS.sub("//***@", text)

@@ -14,7 +14,8 @@ from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE, P
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
 from metalk8s_expand.platform.hints import Hint, Text, build_command
 from metalk8s_expand.platform.parsing.suggestions import join_names, suggest, suggest_names
-from metalk8s_expand.platform.redaction import redact_keys
+from metalk8s_expand.platform.remote.redact_logs import REDACTED
+from metalk8s_expand.platform.sanitize import sanitize
 
 NODES = "nodes"
 PROFILES = "profiles"
@@ -152,8 +153,8 @@ def split_names(
             # Salt parses ``0012`` as 12, which may be the name of another node.
             message = "is a number or a boolean to Salt, not a name"
             problems.append(InvalidField(key, value, message, _QUOTING_HINT))
-        elif not isinstance(value, str) or redact_keys(value) != value:
-            # Never split a pasted private key: its pieces could not be recognized and redacted.
+        elif not isinstance(value, str) or REDACTED in sanitize(value, len(value)):
+            # Never split a pasted secret: its pieces could not be recognized and redacted.
             problems.append(InvalidField(key, value, "is not a name", f"write {syntax}"))
         else:
             names += [name for name in _SEPARATORS.split(value) if name]

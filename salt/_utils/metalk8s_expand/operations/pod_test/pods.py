@@ -264,9 +264,7 @@ class PodPair:
 
 
 def _format_failure(failure: JsonObject) -> str:
-    message = str(failure.get("message") or "")
-    if len(message) > MAX_EVENT_LENGTH:
-        message = f"…{message[-MAX_EVENT_LENGTH:]}"
+    message = sanitize(failure.get("message") or "", MAX_EVENT_LENGTH)
     return f"{failure.get('reason')}: {message}"
 
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from metalk8s_expand.operations.preflight.results import ReachableHostData
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.platform.ssh import known_messages, process, thin
 from metalk8s_expand.platform.ssh.diagnosis import build_error
 from metalk8s_expand.platform.ssh.failures import SSHFailure
@@ -132,7 +133,7 @@ def _evaluate_result(target: Target, result: ProcessResult, marker: str) -> Reac
         printed = " ".join((result.stdout + result.stderr).split()) or "nothing"
         detail = (
             f"the shell exited with {result.returncode} and did not run the command; "
-            f"it printed: {printed[:500]}"
+            f"it printed: {sanitize(printed, 500)}"
         )
         raise build_error(target, known_messages.explain_missing_command(detail, printed))
     # The most fundamental problem comes first.
@@ -187,7 +188,7 @@ def _find_python_failure(target: Target, output: _ScriptOutput) -> SSHFailure | 
         return SSHFailure(
             "no-python",
             f"{output.interpreter} does not run, it exited with {output.python_exit_code}: "
-            f"{output.stderr[:300]}",
+            f"{sanitize(output.stderr, 300)}",
             Hint(
                 "repair or reinstall Python on the host; test it there: ",
                 Command("{interpreter} --version"),
@@ -230,7 +231,7 @@ def _find_sudo_failure(target: Target, output: _ScriptOutput) -> SSHFailure | No
         return None
     if output.sudo_status == "none":
         return SSHFailure("no-sudo", "sudo is not installed")
-    stderr = output.stderr[:300]
+    stderr = sanitize(output.stderr, 300)
     if REQUIRES_TTY.search(output.stderr):
         return SSHFailure(
             "sudo-requires-tty", f"sudo refuses {target.user} without a terminal: {stderr}"

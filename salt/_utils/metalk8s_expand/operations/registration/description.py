@@ -272,7 +272,7 @@ def _split_taints(
             or taint.key == roles.format_label_key(roles.BOOTSTRAP)
             or (is_agents_list and not roles.is_core_role_key(taint.key))
         ):
-            undeclarable.append(f"taint {taint.key}:{taint.effect}")
+            undeclarable.append(sanitize(f"taint {taint.key}:{taint.effect}"))
         else:
             declarable.append(taint)
     return declarable, tuple(undeclarable)

@@ -14,7 +14,7 @@ from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.ports import API_PORT, KUBELET_PORT
 from metalk8s_expand.platform.parsing.addresses import join_host_port, parse_address
 from metalk8s_expand.platform.problems import Problem, to_problem
-from metalk8s_expand.platform.sanitize import quote_error
+from metalk8s_expand.platform.sanitize import quote_error, sanitize
 
 log = logging.getLogger(__name__)
 
@@ -30,7 +30,7 @@ def find_api_problems(kube: Kube) -> list[Problem]:
     return (
         []
         if status == 200
-        else [to_problem(f"the API is not ready, /readyz returned {status}: {text[:200]}")]
+        else [to_problem(f"the API is not ready, /readyz returned {status}: {sanitize(text, 200)}")]
     )
 
 

@@ -10,7 +10,7 @@ from metalk8s_expand.platform.errors import InvalidField
 from metalk8s_expand.platform.hints import Text
 from metalk8s_expand.platform.parsing.scalars import InvalidValueError
 from metalk8s_expand.platform.parsing.suggestions import suggest
-from metalk8s_expand.platform.redaction import redact_value
+from metalk8s_expand.platform.remote.redact_logs import redact
 
 D = TypeVar("D")
 T = TypeVar("T")
@@ -121,6 +121,6 @@ class Reader:
             if key not in self._supported_keys:
                 # YAML reads ``password:secret``, without a space after the colon, as a single
                 # string, so a key may contain a secret.
-                safe_key = redact_value(key) if isinstance(key, str) else key
+                safe_key = redact(key) if isinstance(key, str) else key
                 hint = suggest(safe_key, sorted(self._supported_keys))
                 self.add_problem(self.get_path(safe_key), safe_key, "is an unknown key", hint)

@@ -170,14 +170,14 @@ def _diagnose_killed_process(result: ProcessResult, timeout: float) -> SSHFailur
     if result.flooded:
         return SSHFailure(
             "output-flood",
-            f"it prints endless output: {result.stdout[:80] or result.stderr[:80]!r} …",
+            f"it prints endless output: {sanitize(result.stdout or result.stderr, 80)}",
         )
     if result.returncode is not None:
         return None
     if result.stdout:
         problem = (
             f"the login succeeded, but the command did not finish within {timeout:.0f} s;"
-            f" it printed {result.stdout[:80]!r}"
+            f" it printed '{sanitize(result.stdout, 80)}'"
         )
         return SSHFailure("command-time-out", problem)
     return SSHFailure(

@@ -17,13 +17,14 @@ from typing import Any, cast
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Hint, Text, build_command
 from metalk8s_expand.platform.parsing.schema import Schema, find_schema_error
+from metalk8s_expand.platform.sanitize import redact_json, sanitize
 from metalk8s_expand.platform.ssh.failures import SSHD_LOG
 from metalk8s_expand.platform.ssh.process import ProcessResult
 
 
 @dataclass(frozen=True)
 class ScriptResult:
-    """What a script printed on a node's host. None of it is sanitized."""
+    """What a script printed on a node's host. Only ``response`` is redacted."""
 
     node: str
     script: ModuleType
@@ -56,10 +57,10 @@ class ScriptResult:
         return self.response
 
     def build_error(self, hint: Text = "", code: str = "script-failed") -> UnreachableError:
-        """Build the error for a missing response. It quotes the end of the script's output."""
+        """Build the error for a missing response. It quotes the script's output."""
         output = self.process.stderr.strip() or self.process.stdout.strip() or "no output"
         return UnreachableError(
-            f"{self._description} exited with {self.process.returncode}: {output[-300:]}",
+            f"{self._description} exited with {self.process.returncode}: {sanitize(output, 300)}",
             code=code,
             node=self.node,
             hint=hint or build_ssh_hint(self.node),
@@ -90,7 +91,7 @@ def parse_response(output: str, mark: str) -> dict[str, Any] | None:
         document = json.loads(lines[-1].removeprefix(mark))
     except (ValueError, RecursionError):
         return None
-    return document if isinstance(document, dict) else None
+    return redact_json(document) if isinstance(document, dict) else None
 
 
 def build_ssh_hint(node: str) -> Hint:

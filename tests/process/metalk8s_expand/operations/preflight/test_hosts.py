@@ -149,7 +149,7 @@ def test_suitable_host_has_no_findings(sshd: Sshd) -> None:
     ("malformed", "expected_text"),
     [
         ({"elapsed": "soon"}, "elapsed is not a number: 'soon'"),
-        ({"elapsed": 10**400}, "elapsed is not a number: a number of too many digits"),
+        ({"elapsed": 10**400}, "elapsed is not a number: 'a number of too many digits'"),
         ({"addresses": "192.0.2.1"}, "addresses is not a list"),
         ({"connections": {"a:1": {"b": 1}}}, "connections:a:1 is not a text"),
         (None, "node host-1"),

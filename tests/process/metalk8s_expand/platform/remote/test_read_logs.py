@@ -131,7 +131,7 @@ def test_private_key_is_not_folded(host: FailedHost) -> None:
     key = ["-----BEGIN RSA PRIVATE KEY-----", "A" * 64, "A" * 64, "-----END RSA PRIVATE KEY-----"]
     host.append("minion.log", *key)
     minion = host.read_log("minion", lines=4)
-    assert (minion["lines"], minion["times"]) == (key, [1] * 4)
+    assert (minion["lines"], minion["times"]) == (["private key [left out]"], [1] * 4)
 
 
 def test_last_lines_are_kept(host: FailedHost) -> None:

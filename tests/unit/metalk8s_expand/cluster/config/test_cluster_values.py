@@ -93,7 +93,7 @@ def test_password_of_proxy_is_neither_kept_nor_shown() -> None:
     configuration = cluster_values.parse_bootstrap_file(
         bootstrap(proxies={**proxies, "no_proxy": ["10.0.0.0/8", ".example.com"]}), PATH
     )
-    assert configuration.items("proxies.http") == ("http://***@proxy:3128",)
+    assert configuration.items("proxies.http") == ("http://ops:[left out]@proxy:3128",)
     assert configuration.items("proxies.no_proxy") == ("10.0.0.0/8", ".example.com")
     assert "s3cret" not in repr(configuration)
     assert str(configuration.problems[0]).startswith("proxies:https in")

@@ -132,7 +132,7 @@ class TestStatus:
         assert f"networks.control_plane:192.0.2.0/24,from{file}" in output
         assert f"networks.pod:10.244.0.0/16,from{file}" in output
         assert f"version:2.0,fromannotation{VERSION_ANNOTATION}ofNamespacekube-system" in output
-        assert "proxies.http:http://***@proxy:3128,from" in output
+        assert "proxies.http:http://ops:[leftout]@proxy:3128,from" in output
 
     def test_status_shows_contradiction_that_plan_rejects(
         self, make_runner: MakeRunner, tmp_path: Path

@@ -7,6 +7,7 @@ import subprocess
 
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.remote.redact_logs import redact
 from metalk8s_expand.platform.sanitize import sanitize
 
 # Error messages include at most this many characters from the end of a command's output.
@@ -36,7 +37,7 @@ def run(command: str, timeout_s: float) -> None:
         ) from error
     if process.returncode:
         output = (process.stdout + process.stderr).decode(errors="replace").strip()
-        tail = sanitize(output[-MAX_OUTPUT_LENGTH:]) or "no output"
+        tail = sanitize(redact(output)[-MAX_OUTPUT_LENGTH:]) or "no output"
         raise DeployError(
             f"{command!r} failed with exit code {process.returncode}: {tail}",
             code="command-failed",
