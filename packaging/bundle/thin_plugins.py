@@ -12,6 +12,8 @@ from pathlib import Path
 # The directory of the archive that an old master serves.
 TREE = "salt-3002"
 HEADER = "packaging/bundle/thin_plugin_header.py"
+# See ``commands/boundary.py``, which the build cannot import without Salt.
+OMITTED = "<default>"
 # The plugins that run on the master. The others belong to the standalone deployment, which needs
 # Salt 3006, or run on minions: see ``old_minions.py``.
 FORWARDED_PLUGINS = (
@@ -61,5 +63,10 @@ def _render_function(function: ast.FunctionDef, is_runner: bool) -> str:
     if is_runner and function.args.kwarg is None:
         # Like the real runner, reject an unknown argument ourselves, with our own exit code.
         function.args.kwarg = ast.arg("kwargs")
+    if is_runner:
+        function.args.defaults = [
+            ast.Constant(OMITTED) if ast.literal_eval(default) is None else default
+            for default in function.args.defaults
+        ]
     docstring = ascii(ast.get_docstring(function, clean=False))
     return f"\n@_forward\ndef {function.name}({ast.unparse(function.args)}):\n    {docstring}\n"

@@ -40,6 +40,15 @@ def _context():
     return CommandContext.from_opts({**__opts__, "output": "json"})
 
 
+def _parse_call(called, /, **kwargs):
+    from metalk8s_expand.commands.boundary import drop_salt_kwargs
+    from metalk8s_expand.commands.call_arguments import parse_call
+
+    signature = inspect.signature(called)
+    read_only = "dry_run" not in signature.parameters
+    return parse_call(called.__name__, signature, [], drop_salt_kwargs(kwargs), read_only)
+
+
 def manifest(node, **kwargs):
     """
     Return the manifest of a node's Kubernetes Node object as a mapping.
@@ -64,11 +73,12 @@ def manifest(node, **kwargs):
     _ensure_on_master("manifest")
     from metalk8s_expand.cluster.config.selection import parse_node_name
     from metalk8s_expand.commands import register as commands
-    from metalk8s_expand.commands.boundary import drop_salt_kwargs, module_boundary
+    from metalk8s_expand.commands.boundary import module_boundary
 
     with module_boundary():
-        name = parse_node_name(node)
-        return commands.build_node_manifest(_context(), name, drop_salt_kwargs(kwargs))
+        arguments = _parse_call(manifest, node=node, **kwargs)
+        name = parse_node_name(arguments.pop("node"))
+        return commands.build_node_manifest(_context(), name, arguments)
 
 
 def register(node, dry_run=False, **kwargs):
@@ -96,18 +106,16 @@ def register(node, dry_run=False, **kwargs):
     _ensure_on_master("register")
     from metalk8s_expand.cluster.config.selection import parse_node_name
     from metalk8s_expand.commands import register as commands
-    from metalk8s_expand.commands.boundary import drop_salt_kwargs, module_boundary
-    from metalk8s_expand.commands.call_arguments import parse_call
+    from metalk8s_expand.commands.boundary import module_boundary
 
     with module_boundary():
-        named = {**drop_salt_kwargs(kwargs), "dry_run": dry_run}
-        arguments = parse_call("register", inspect.signature(register), [node], named)
+        arguments = _parse_call(register, node=node, dry_run=dry_run, **kwargs)
         name = parse_node_name(arguments.pop("node"))
         dry_run = arguments.pop("dry_run")
         return commands.register(_context(), name, arguments, dry_run)
 
 
-def check_ssh(nodes=None, profiles=None):
+def check_ssh(nodes="<default>", profiles="<default>"):
     """
     Check, in parallel, that salt-ssh can use the hosts of the nodes that the pillar declares.
 
@@ -130,6 +138,7 @@ def check_ssh(nodes=None, profiles=None):
     from metalk8s_expand.commands.boundary import module_boundary
 
     with module_boundary():
-        result = commands.check_ssh(_context(), nodes, profiles)
+        arguments = _parse_call(check_ssh, nodes=nodes, profiles=profiles)
+        result = commands.check_ssh(_context(), arguments.get("nodes"), arguments.get("profiles"))
     __context__["retcode"] = result["retcode"]
     return result

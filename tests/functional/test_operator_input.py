@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 import salt.loader
+import salt.utils.args
 import yaml
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ed25519, rsa
@@ -82,25 +83,31 @@ def test_salt_run_passes_test_on_to_the_function(master: SaltMaster) -> None:
     assert (result.returncode, list_paths(result.data)) == (2, ["test"])
 
 
-def test_none_of_a_program_selects_the_default(call: Call) -> None:
-    with_none = call("expand", nodes=None, plan=None, profiles=None, max_parallel=None)
+def test_none_of_a_program_is_rejected(call: Call) -> None:
+    lost = dict.fromkeys(["plan", "profiles", "dry_run"])
 
-    assert with_none == call("expand")
-    assert with_none["error"]["type"] == "UnreachableError"
+    assert set(list_paths(call("expand", None, **lost))) == {"nodes", *lost}
+    assert list_paths(call("replace_node", "w-1", new=None)) == ["new"]
 
 
-@pytest.mark.slow
-def test_none_that_another_runner_passes_on_selects_the_default(master: SaltMaster) -> None:
-    result = run_forked(
-        master,
-        "salt.cmd",
-        "saltutil.runner",
-        "metalk8s_expand.check_ssh",
-        "nodes=w-9",
-        "profiles=null",
-    )
+@pytest.mark.parametrize(
+    ("reaction", "retcode"),
+    [
+        ({}, 4),
+        ({"nodes": "w-1", "accept_loss": "ci"}, 4),
+        ({"nodes": None}, 2),
+        ({"plan": None}, 2),
+    ],
+)
+def test_defaults_that_a_reactor_fills_in_are_not_null(
+    master: SaltMaster, reaction: dict[str, Any], retcode: int
+) -> None:
+    """Without ``args``, the reactor passes every parameter. Valid calls get as far as the API."""
+    expand = salt.loader.runner(masters.opts(master))["metalk8s_expand.expand"]
 
-    assert list_paths(result.data) == ["metalk8s_expand:nodes"]
+    call = salt.utils.args.format_call(expand, reaction)
+
+    assert expand(*call["args"], **call["kwargs"])["retcode"] == retcode
 
 
 def generate_keys() -> dict[str, str]:

@@ -40,7 +40,6 @@ from metalk8s_expand.platform.errors import (
     InvalidField,
     SettingsError,
 )
-from metalk8s_expand.platform.salt_calls.master import parse_command_line
 from metalk8s_expand.platform.salt_calls.streams import discard_unread_output
 from metalk8s_expand.platform.salt_calls.terminal_logs import (
     hide_logs_from_terminal,
@@ -58,6 +57,9 @@ OptsGetter = Callable[[], Mapping[str, Any]]
 FailureHandler = Callable[[str, Mapping[str, object], ExpandError], None]
 
 FUNCTION_PREFIX = "metalk8s_expand."
+# The default that Salt sees in place of None. Reactors and ``module.run`` pass every default as an
+# argument, which must not look like a value that the caller has lost.
+OMITTED = "<default>"
 # Young objects are collected far less often than by default. The older generations then need lower
 # thresholds, or a long run would hardly ever collect them.
 GC_THRESHOLDS = (50_000, 2, 2)
@@ -160,7 +162,10 @@ def _build_open_signature(function: Callable[..., object]) -> inspect.Signature:
     Otherwise Salt would reject an unknown keyword itself, with its own exit code.
     """
     signature = inspect.signature(function)
-    parameters = list(signature.parameters.values())
+    parameters = [
+        parameter.replace(default=OMITTED) if parameter.default is None else parameter
+        for parameter in signature.parameters.values()
+    ]
     if all(parameter.kind is not parameter.VAR_KEYWORD for parameter in parameters):
         parameters.append(inspect.Parameter("kwargs", inspect.Parameter.VAR_KEYWORD))
     return signature.replace(parameters=parameters)
@@ -285,28 +290,13 @@ def _find_swallowed_arguments(
         yield InvalidField("--profiling-path", path, "has no effect", hint)
 
 
-def _reject_lost_arguments(
+def _reject_swallowed_arguments(
     opts: Mapping[str, Any], name: str, signature: inspect.Signature
 ) -> None:
-    """Raise SettingsError if an argument of ``salt-run`` is ``null``, or was taken by an option.
-
-    This protects shell scripts: ``jq`` prints ``null`` for a missing key, and Salt turns that into
-    None, which selects the argument's default. ``plan=null`` would skip the check that the plan is
-    still the one that the operator reviewed, and ``nodes=null`` would select every node. Python
-    callers pass None deliberately, so only the command line is checked.
-    """
+    """Raise SettingsError if an option of ``salt-run`` has taken an argument of the function."""
     if not is_salt_run(opts) or opts.get("fun") != FUNCTION_PREFIX + name:
         return
-    positional, named = parse_command_line(opts.get("arg") or [])
-    arguments = dict(zip(signature.parameters, positional, strict=False))
-    arguments.update(named)
-    problems = [
-        InvalidField(key, None, "is null", "give it a value, or omit it to use the default")
-        for key, value in arguments.items()
-        if value is None
-    ]
-    problems += _find_swallowed_arguments(opts, signature)
-    if problems:
+    if problems := list(_find_swallowed_arguments(opts, signature)):
         hint = "if a script supplies the value, check that the command before this one succeeded"
         message = f"{name}: invalid arguments; nothing was changed"
         raise SettingsError(message, code="invalid-argument", problems=problems, hint=hint)
@@ -332,7 +322,7 @@ def _call_runner_function(
     # Drop those of any earlier call in this process.
     tracebacks.take()
     try:
-        _reject_lost_arguments(opts, name, signature)
+        _reject_swallowed_arguments(opts, name, signature)
         arguments = parse_call(name, signature, args, kwargs, read_only)
         log.debug("Calling runner function %s", name)
         result = function(**arguments)

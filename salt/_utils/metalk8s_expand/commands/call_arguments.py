@@ -10,6 +10,7 @@ from typing import Any
 from metalk8s_expand.cluster.config.arguments import find_unknown_arguments
 from metalk8s_expand.cluster.config.node_entry import NODE_KEYS
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE
+from metalk8s_expand.commands.boundary import OMITTED
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
 from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.parsing import addresses, scalars
@@ -42,11 +43,14 @@ def parse_call(
         key: False if key in optional_flags else parameter.default
         for key, parameter in signature.parameters.items()
     }
-    named = {key: _unquote(value, defaults.get(key)) for key, value in kwargs.items()}
+    named = {
+        key: _unquote(value, defaults.get(key)) for key, value in kwargs.items() if value != OMITTED
+    }
     test = _unquote(named.pop("test", False), default=False)
     problems = [
         *_find_misplaced_arguments(name, defaults, args),
         *_find_unknown_keywords(defaults, named),
+        *_find_nulls({**dict(zip(defaults, args, strict=False)), **named}),
         *_find_test_problems(name, test, is_supported=read_only or "dry_run" in defaults),
     ]
     message = f"{name}: {INVALID_ARGUMENTS_MESSAGE}"
@@ -63,9 +67,22 @@ def parse_call(
     arguments.update(arguments.pop(_DECLARATION, {}))
     if isinstance(arguments.get("new"), str) and "new" not in named:
         arguments["new"] = PositionalName(arguments["new"])
-    if test and "dry_run" in defaults:
-        arguments["dry_run"] = arguments.get("dry_run") or True
+    # An invalid value stays, so that the test fails as the run would.
+    if test and "dry_run" in defaults and arguments.get("dry_run", False) is False:
+        arguments["dry_run"] = True
     return arguments
+
+
+def _find_nulls(arguments: Mapping[str, object]) -> list[InvalidField]:
+    """Reject what a template or ``jq`` makes of a missing value, which is never the default.
+
+    A null ``nodes`` would select every node, and a null ``plan`` would skip the approval.
+    """
+    return [
+        InvalidField(key, None, "is null", "give it a value, or omit it to use the default")
+        for key, value in arguments.items()
+        if value is None
+    ]
 
 
 def _unquote(value: object, default: object) -> object:

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.cluster.config import arguments, settings
+from metalk8s_expand.commands.boundary import OMITTED
 from metalk8s_expand.operations.expansion.options import ExpandOptions, build_expand_command
 from metalk8s_expand.operations.expansion.request import (
     ExpandRequest,
@@ -236,6 +237,7 @@ def test_runner_function_has_the_declared_options(function, options, request_arg
     names = signature.parameters.keys() - {"kwargs", *request_arguments}
     declared = dict(options)
     declared.update(declared.pop("allowed", {}))
+    declared = {name: OMITTED if value is None else value for name, value in declared.items()}
     assert {name: signature.parameters[name].default for name in names} == declared
 
 

@@ -8,7 +8,12 @@ import pytest
 from salt.exceptions import CommandExecutionError, SaltClientError
 from salt.utils.args import get_function_argspec
 
-from metalk8s_expand.commands.boundary import prints_for_terminal, roster_boundary, runner_boundary
+from metalk8s_expand.commands.boundary import (
+    OMITTED,
+    prints_for_terminal,
+    roster_boundary,
+    runner_boundary,
+)
 from metalk8s_expand.platform.errors import QuorumError, SettingsError
 
 
@@ -88,7 +93,7 @@ def test_signature_of_function_is_visible_to_salt(context: dict[str, Any]) -> No
     spec = get_function_argspec(expand)
     assert (spec.args, spec.defaults, spec.keywords) == (
         ["names", "skip_failed"],
-        (None, False),
+        (OMITTED, False),
         "kwargs",
     )
     assert (expand.__name__, expand.__doc__) == ("expand", "Doc.")
