@@ -126,6 +126,12 @@ MISTAKES: dict[str, tuple[dict[str, Any], str, int | None]] = {
     "alias bomb": ({DECLARATION: nest_aliases("[%s]")}, DECLARATION, 7),
     "merge key bomb": ({DECLARATION: nest_aliases("{<<: [%s]}")}, DECLARATION, 7),
     "recursive alias": ({DECLARATION: "metalk8s_expand: &a\n  nodes: *a\n"}, DECLARATION, 1),
+    "nested 400 deep": ({DECLARATION: VALID + "    w-2: " + "{a: " * 400 + "}" * 400}, DECLARATION, 4),
+    "nested 100,000 deep": ({DECLARATION: VALID + "    w-2: " + "[" * 10**5 + "]" * 10**5}, DECLARATION, 4),
+    "100,000 unclosed brackets": ({DECLARATION: VALID + "    w-2: " + "[" * 10**5}, DECLARATION, 4),
+    "100,000 dashes": ({DECLARATION: VALID + "    w-2:\n    " + "- " * 10**5}, DECLARATION, 5),
+    "nested by aliases": ({DECLARATION: VALID + "  a0: &a0 []\n" + "".join(f"  a{n + 1}: &a{n + 1} [*a{n}]\n" for n in range(400))}, DECLARATION, None),
+    "nested JSON": ({DECLARATION: '#!json\n{"metalk8s_expand": ' + "[" * 400 + "]" * 400 + "}"}, DECLARATION, None),
     "top has MetalK8s's saltenv": ({TOP: TOP_TEXT.replace("base", SALTENV)}, TOP, None),
     "top is missing": ({TOP: None}, TOP, None),
 }  # fmt: skip
@@ -173,6 +179,34 @@ def test_unindented_section_does_not_override_metalk8s(site: Site, stray: str) -
     site.write({DECLARATION: f"{VALID}{stray}\nsite: paris\n"})
 
     assert site.compile() == {**METALK8S, "metalk8s_expand": DECLARED, "site": "paris"}
+
+
+SCHEMA = json.loads((extension.ROOT / "pillar/metalk8s_expand.schema.json").read_text())["$defs"]
+
+
+def test_every_unindented_key_is_reported(site: Site) -> None:
+    node_keys = SCHEMA["node"]["properties"]
+    keys = {*SCHEMA["declaration"]["properties"], *node_keys, *node_keys["ssh"]["properties"]}
+    nodes = "w-1: {labels: {}}\nw-2: {address: 192.0.2.2}\nw-3: {profile: x, address: y, typo: z}\n"
+    for stray in [*(f"{key}:" for key in keys), *nodes.splitlines()]:
+        site.write({DECLARATION: f"{VALID}{stray}\n"})
+        assert_mistake_is_reported(site, DECLARATION, None)
+
+
+def test_keys_of_others_may_stand_beside_the_declaration(site: Site) -> None:
+    others = "site: paris\nx-worker: &w {profile: worker}\nproxy: {address: a, scheme: b}\n"
+    site.write({
+        DECLARATION: f"{others}{VALID}metalk8s_expand_run: {{}}\ninclude: [theirs]\n",
+        "theirs.sls": "nodes: {db: {address: 192.0.2.7}}\n",
+    })  # fmt: skip
+
+    assert read_declared_pillar(site.opts) == DECLARED
+
+
+def test_leading_zero_does_not_make_a_number_octal(site: Site) -> None:
+    site.write({DECLARATION: VALID + "  defaults: {ssh: {port: 022}}\n"})
+
+    assert read_declared_pillar(site.opts)["defaults"]["ssh"]["port"] == 22
 
 
 def test_other_files_of_the_operator_are_served_despite_a_mistake(site: Site) -> None:

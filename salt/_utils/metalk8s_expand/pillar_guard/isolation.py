@@ -20,7 +20,7 @@ import inspect
 import logging
 import re
 import threading
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Callable, Dict, Iterator, List, Mapping, Optional, Sequence, Tuple
@@ -43,8 +43,11 @@ MAX_VALUES = 100_000
 MAX_EXPANSION = 50
 # A long string counts as one more value for each of this many characters.
 CHARACTERS_PER_VALUE = 100
+# Salt copies a pillar recursively, and its YAML parser crashes the process when the stack is full.
+MAX_DEPTH = 100
 # The key at the start of a line, in YAML or JSON, even if its colon is missing.
 _DECLARATION_KEY = re.compile(r"""^(\{\s*)?["']?metalk8s_expand["':\s]""", re.MULTILINE)
+_TOO_DEEP = f"is nested more than {MAX_DEPTH} levels deep: check its brackets and indentation"
 _ANCHOR = re.compile(r"&[\w-]")
 
 
@@ -229,7 +232,7 @@ def suppress_render_error_logs() -> Iterator[None]:
 
 
 class BoundedRenderers:
-    """Wraps Salt's renderers to reject YAML with recursive or hugely expanding aliases."""
+    """Wraps Salt's renderers to reject data that is too deep, or that aliases expand too far."""
 
     def __init__(self, renderers: Any) -> None:
         self._renderers = renderers
@@ -239,15 +242,17 @@ class BoundedRenderers:
 
     def __getitem__(self, name: str) -> Any:
         render = self._renderers[name]
-        if name != "yaml":
-            return render
 
-        def render_yaml(source: Any, *args: Any, **kwargs: Any) -> Any:
-            text = source if isinstance(source, str) else source.read()
-            check_aliases(text)
-            return render(text, *args, **kwargs)
+        def render_bounded(source: Any, *args: Any, **kwargs: Any) -> Any:
+            if name in ("yaml", "yamlex"):
+                source = source if isinstance(source, str) else source.read()
+                _check_text_depth(source)
+                check_aliases(source)
+            data = render(source, *args, **kwargs)
+            _check_data_depth(data)
+            return data
 
-        return render_yaml
+        return render_bounded
 
 
 class _DeclarationRenderers(BoundedRenderers):
@@ -263,6 +268,34 @@ class _DeclarationRenderers(BoundedRenderers):
             return content
 
         return render_declaration
+
+
+def _check_text_depth(text: str) -> None:
+    """Raise ValueError if YAML is nested too deeply. Unlike loading, parsing does not recurse."""
+    import yaml
+
+    depth = 0
+    # The renderer reports a syntax error itself.
+    with suppress(yaml.YAMLError):
+        for event in yaml.parse(text, Loader=getattr(yaml, "CSafeLoader", yaml.SafeLoader)):
+            depth += isinstance(event, yaml.CollectionStartEvent)
+            depth -= isinstance(event, yaml.CollectionEndEvent)
+            if depth > MAX_DEPTH:
+                raise ValueError(f"line {event.start_mark.line + 1}: {_TOO_DEEP}")
+
+
+def _check_data_depth(data: Any) -> None:
+    """Raise ValueError for nesting that comes from aliases, or from a renderer other than YAML."""
+    level = [data]
+    for _ in range(MAX_DEPTH + 1):
+        # Aliases repeat the same object many times.
+        containers = {id(each): each for each in level if isinstance(each, (dict, list, tuple))}
+        if not containers:
+            return
+        level = []
+        for container in containers.values():
+            level.extend(container.values() if isinstance(container, dict) else container)
+    raise ValueError(_TOO_DEEP)
 
 
 def check_aliases(text: str) -> None:

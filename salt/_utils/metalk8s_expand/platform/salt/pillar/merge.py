@@ -16,6 +16,20 @@ from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.pillar.syntax import UNICODE_SPACE, find_file_problems
 
 PILLAR_KEY = "metalk8s_expand"
+# The arguments of ``expand`` for the SLS.
+RUN_KEY = "metalk8s_expand_run"
+# The keys that belong below those two: the settings, a node's keys, its SSH settings, and the
+# arguments that limit a run. At the top level, they have lost their indentation.
+NESTED_KEYS = frozenset(
+    """
+    adjust_deployment canary certificates defaults deploy_timeout etcd_snapshot host_keys
+    key_directory learner_timeout max_parallel networks nodes preflight probe_image profiles
+    ssh_parallel ssh_timeout
+    address labels profile roles ssh taints version
+    host host_key key_path port sudo user
+    dry_run plan
+    """.split()  # noqa: SIM905
+)
 
 # The keys that lead to a value in nested mappings.
 KeyPath = tuple[Any, ...]
@@ -51,14 +65,14 @@ def find_merge_problems(
 ) -> list[InvalidField | Problem]:
     """Return the mistakes in the ``metalk8s_expand`` pillar files that Salt accepts silently.
 
-    These are a node that two files define differently, a ``nodes`` key that is not indented, an
+    These are a node that two files define differently, a key that is not indented, an
     empty key that erases another file's data, and Unicode characters that look like spaces.
     ``pillar`` is the result of merging ``files``.
     """
     contents = {path: file.content for path, file in files.items() if file.declaration is not None}
     return [
         *_find_conflicting_nodes(files),
-        *_find_misplaced_nodes(contents, pillar),
+        *_find_misplaced_keys(files, pillar),
         *_find_overwriting_empty_keys(contents, pillar),
         *_find_unicode_spaces(files),
     ]
@@ -93,25 +107,32 @@ def _find_conflicting_nodes(files: Mapping[Path, PillarFile]) -> Iterator[Invali
             earlier_entries.append((path, entry))
 
 
-def _find_misplaced_nodes(
-    contents: Mapping[Path, Any], pillar: Mapping[str, Any]
+def _find_misplaced_keys(
+    files: Mapping[Path, PillarFile], pillar: Mapping[str, Any]
 ) -> Iterator[Problem]:
-    """Yield a message for each file whose ``nodes`` key is not under ``metalk8s_expand``.
+    """Yield a message for each setting or node at the top level of one of our files.
 
-    This detects ``nodes`` at the top level of a file, which usually means that it was not indented.
+    Other keys may belong to another formula, or hold YAML anchors.
     """
-    declared_nodes = _lookup(pillar, (PILLAR_KEY, "nodes"))
-    for path, content in contents.items():
-        entries = as_mapping(content.get("nodes"))
-        hosts = {name: entry for name, entry in entries.items() if _lookup(entry, ("address",))}
-        # If nodes are also declared correctly, the top-level key may belong to another formula.
-        # We then report it only if an entry has a profile, like ours do.
-        has_undeclared_host = any(
-            "profile" in entry and not _lookup(declared_nodes, (name,))
-            for name, entry in hosts.items()
-        )
-        if has_undeclared_host or (hosts and not declared_nodes):
-            yield to_problem(f"{path}: nodes stands beside {PILLAR_KEY}, not below it: indent it")
+    declared_nodes = as_mapping(_lookup(pillar, (PILLAR_KEY, "nodes")))
+    for path, file in files.items():
+        content = as_mapping(file.content)
+        owners = [key for key in (PILLAR_KEY, RUN_KEY) if key in content]
+        if not owners and not file.sls.startswith(f"{PILLAR_KEY}."):
+            continue
+        for key, value in content.items():
+            is_node = key in declared_nodes or _is_node_entry(value)
+            # An include with Salt's option ``key`` moves the whole file below that key.
+            if (is_node or key in NESTED_KEYS) and key in pillar:
+                yield to_problem(
+                    f"{path}: {key} stands beside {' and '.join(owners) or PILLAR_KEY}, not below"
+                    " it: indent it, or move it to another file if it is not for this extension"
+                )
+
+
+def _is_node_entry(value: object) -> bool:
+    keys = as_mapping(value).keys()
+    return "address" in keys and ("profile" in keys or keys <= NESTED_KEYS)
 
 
 def _find_overwriting_empty_keys(

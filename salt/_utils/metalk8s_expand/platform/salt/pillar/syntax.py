@@ -71,6 +71,8 @@ def _find_yaml_problems(path: Path, text: str) -> list[str]:
         return []
     try:
         yaml.compose(text, Loader=yaml.SafeLoader)
+    except RecursionError:
+        return []  # The render error names the limit.
     except yaml.YAMLError as error:
         if isinstance(error, yaml.MarkedYAMLError) and error.problem_mark is not None:
             return [f"{path}, line {error.problem_mark.line + 1}: {error.problem}"]
