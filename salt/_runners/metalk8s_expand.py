@@ -4,7 +4,8 @@ Add nodes to a MetalK8s cluster from a list in the pillar, and remove or replace
 Declare the nodes under ``metalk8s_expand`` in the pillar of ``<master id>_master``. Every function
 is idempotent: a second run changes nothing and says so. All functions accept ``--out=json``. Quote
 globs so that the shell does not expand them. ``test=True`` means ``dry_run=True``; ``request``,
-``work`` and ``stop`` have no dry run, and reject it.
+``work`` and ``stop`` have no dry run, and reject it. A default of None means that you can omit the
+argument; passing null is an error.
 
 That list of nodes and their settings is the declaration. A profile is a named set of roles, taints
 and labels. A run is one invocation of a function that changes the cluster, such as ``expand``. It
@@ -115,7 +116,8 @@ def plan(
     ``workers`` (for each node: its steps and their reasons, its current state, how it differs from
     the declaration, and why it is rejected, if it is), ``unchanged``, ``warnings`` with
     ``warning_details``, ``accepted_losses``, the plan's ``digest``, and ``refusal`` (the error that
-    would prevent ``expand``, or None). Exits with that error's code, or 0.
+    would prevent ``expand``, or None). Exits with that error's code, or with 5 if the run would
+    reject some nodes and add the others.
 
     nodes
         Node names or globs, as a list or comma-separated. Defaults to all declared nodes.
@@ -445,7 +447,7 @@ def expand(
     dry_run
         Show what would be done, without changing anything or taking the lock. Returns the same as
         ``plan``, with ``preflight`` (the results of the host checks) and ``refusal`` (the error
-        that would prevent the run, or None). Exits with that error's code, or 0.
+        that would prevent the run, or None). Exits as ``plan`` does.
     redeploy
         Deploy the selected nodes again even if they already match their declaration. Requires
         ``nodes`` or ``profiles``. This also adds newly declared roles to a deployed node.

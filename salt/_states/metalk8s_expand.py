@@ -5,8 +5,13 @@ These states call the ``metalk8s_expand`` runner, so they run on the master. Unl
 they perform a dry run when called with test=True.
 """
 
+import os
+
+from metalk8s_expand.cluster.config.sources import read_run_arguments, reject_ambiguous_label
+from metalk8s_expand.commands.boundary import drop_salt_kwargs
 from metalk8s_expand.commands.state_result import build_state_result
 from metalk8s_expand.loader import detect_mixed_installation
+from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.salt_calls.runners import call_runner
 
 __virtualname__ = "metalk8s_expand"
@@ -25,7 +30,8 @@ def expanded(name, dry_run=False, **kwargs):
     run fails or is rejected, the state fails with the reasons.
 
     name
-        An arbitrary label. It is only displayed.
+        A label, which selects nothing. If it consists of declared nodes, the state needs ``nodes``,
+        ``profiles`` or ``plan``.
     dry_run
         Show what would be done, as test=True does.
     kwargs
@@ -38,7 +44,27 @@ def expanded(name, dry_run=False, **kwargs):
             - nodes: worker-1*
             - max_parallel: 3
     """
-    return _call_runner(name, "expand", dry_run, kwargs)
+    try:
+        if not kwargs.keys() & {"nodes", "profiles", "plan"}:
+            reject_ambiguous_label(_read_master_opts(), name)
+    except SettingsError as error:
+        return build_state_result(name, {"error": error.as_dict()})
+    return _call_runner(name, "expand", {"dry_run": dry_run, **kwargs})
+
+
+def expanded_from_pillar(name):
+    """
+    Do the same as ``expanded``, with the arguments under the pillar key ``metalk8s_expand_run``.
+    The SLS ``metalk8s_expand.expand`` consists of this state.
+
+    name
+        A label, which selects nothing.
+    """
+    try:
+        arguments = read_run_arguments(_read_master_opts(), __pillar__)
+    except SettingsError as error:
+        return build_state_result(name, {"error": error.as_dict()})
+    return _call_runner(name, "expand", arguments)
 
 
 def added(name, dry_run=False, **kwargs):
@@ -63,11 +89,21 @@ def added(name, dry_run=False, **kwargs):
           metalk8s_expand.added:
             - name: worker-1
     """
-    return _call_runner(name, "add_node", dry_run, {"node": name, **kwargs})
+    return _call_runner(name, "add_node", {"node": name, "dry_run": dry_run, **kwargs})
 
 
-def _call_runner(name, function, dry_run, kwargs):
+def _read_master_opts():
+    if "master_job_cache" in __opts__:
+        return __opts__
+    # A minion on the master's host finds the master's configuration as ``saltutil.runner`` does.
+    import salt.config
+
+    return salt.config.master_config(os.path.join(os.path.dirname(__opts__["conf_file"]), "master"))
+
+
+def _call_runner(name, function, kwargs):
     # The runner validates the arguments, with test=True as well.
-    arguments = {key: value for key, value in kwargs.items() if not key.startswith("__")}
-    arguments["dry_run"] = bool(__opts__.get("test")) or dry_run
+    arguments = drop_salt_kwargs(kwargs)
+    if __opts__.get("test"):
+        arguments["test"] = True
     return build_state_result(name, call_runner(__opts__, f"metalk8s_expand.{function}", arguments))

@@ -47,9 +47,9 @@ class ExpandingMaster:
             base,
             file_roots={
                 "base": [str(extension_root), str(base / "own")],
-                "metalk8s-2.0": [str(base / "served")],
+                "metalk8s-2.0": [str(base / "served"), str(extension_root)],
             },
-            pillar_roots={"base": [str(base / "pillar")]},
+            pillar_roots={"base": [str(base / "pillar")], "metalk8s-2.0": [str(base / "theirs")]},
             metalk8s_expand={"kubeconfig": str(self._nodes)},
         )
         closed_port = {"host": "127.0.0.1", "port": free_port()}

@@ -275,17 +275,60 @@ def test_expand_deploys_a_worker_once(master: OldMaster) -> None:
 
 
 def test_states_predict_changes_in_test_mode(master: OldMaster) -> None:
-    states = (
-        "metalk8s_expand.expanded",
-        "metalk8s_expand.added",
-        "metalk8s_expand_node.registered",
-    )
-    serve(master, "own", json.dumps({state: {state: [{"name": NEVER_ADDED}]} for state in states}))
+    states = {
+        "metalk8s_expand.expanded": {"nodes": NEVER_ADDED},
+        "metalk8s_expand.added": {"name": NEVER_ADDED},
+        "metalk8s_expand_node.registered": {"name": NEVER_ADDED},
+    }
+    serve(master, "own", json.dumps({state: {state: [states[state]]} for state in states}))
     _, results = orchestrate(master, "own", "test=True")
     assert [(state["result"], bool(state["changes"])) for state in results] == [(None, True)] * 3, (
         results
     )
     assert master.cluster.kube.node(NEVER_ADDED) is None
+
+
+def test_shipped_sls_merges_its_arguments(master: OldMaster) -> None:
+    with master.host.path(old_master.DECLARATION).open("r+") as file:
+        pillar = {**json.load(file), "metalk8s_expand_run": {"dry_run": True, "nodes": "w-9"}}
+        file.seek(0)
+        json.dump(pillar, file)
+    given = {"nodes": NEVER_ADDED, "accept_loss": "ci", "drain_timeout_s": 5}
+
+    _, [state] = orchestrate(
+        master, "metalk8s_expand.expand", f"pillar={json.dumps({'metalk8s_expand_run': given})}"
+    )
+
+    assert (state["result"], list(state["changes"])) == (None, [NEVER_ADDED]), state
+
+
+def test_lost_selection_is_rejected(master: OldMaster) -> None:
+    expanded = "metalk8s_expand.expanded"
+    states = {NEVER_ADDED: {expanded: []}, "Add them": {expanded: [{"nodes": None}]}}
+    serve(master, "own", json.dumps(states))
+
+    _, results = orchestrate(master, "own", "test=True")
+    results.append(master.host.call_api(client="runner", fun="metalk8s_expand.plan", nodes=None))
+
+    assert [result["error"]["code"] for result in results] == ["invalid-argument"] * 3
+
+
+def test_defaults_that_a_reactor_fills_in_are_not_null(master: OldMaster) -> None:
+    _, loaded = master.run("salt.cmd", "sys.runner_argspec", "metalk8s_expand.plan")
+    [spec] = loaded.values()
+    defaults = dict(zip(spec["args"], spec["defaults"], strict=True))
+
+    plan = master.host.call_api(client="runner", fun="metalk8s_expand.plan", kwarg=defaults)
+
+    assert plan["retcode"] == 0, plan
+
+
+def test_deeply_nested_declaration_is_rejected(master: OldMaster) -> None:
+    master.host.path(old_master.DECLARATION).write_text("metalk8s_expand: " + "[" * 100_000)
+
+    code, result = master.run("metalk8s_expand.plan")
+
+    assert (code, result["error"]["code"]) == (2, "pillar-invalid")
 
 
 @pytest.mark.full

@@ -36,7 +36,8 @@ class Runner:
 
     def __call__(self, opts: Any, name: str, kwarg: dict[str, Any]) -> dict[str, Any]:
         self.called.append((name, kwarg))
-        return {**PLAN, "workers": self.workers} if kwarg["dry_run"] else REPORT
+        is_preview = kwarg["dry_run"] or kwarg.get("test")
+        return {**PLAN, "workers": self.workers} if is_preview else REPORT
 
 
 @pytest.mark.parametrize(
@@ -53,11 +54,20 @@ def test_expanded(test: bool, dry_run: Any, asked: Any) -> None:
     assert runner.called == [
         (
             "metalk8s_expand.expand",
-            {"nodes": "w-*", "max_parallel": 3, "wrong": 1, "dry_run": asked},
+            {"nodes": "w-*", "max_parallel": 3, "wrong": 1, "dry_run": dry_run}
+            | ({"test": True} if test else {}),
         )
     ]
     assert result["result"] is (None if asked else True)
     assert result["changes"] == ({"w-1": ["register"]} if asked else {})
+
+
+def test_preview_of_a_run_that_rejects_one_node_fails_with_its_changes() -> None:
+    states = load("metalk8s_expand", True)
+    workers = [planned("w-1", "register"), planned("w-2", refused="r")]
+    states.call_runner = lambda *_: {**PLAN, "workers": workers, "retcode": 5}
+    result = states.expanded("any", nodes="w-*")
+    assert (result["result"], result["changes"]) == (False, {"w-1": ["register"]})
 
 
 def test_added() -> None:
@@ -68,7 +78,13 @@ def test_added() -> None:
     assert runner.called == [
         (
             "metalk8s_expand.add_node",
-            {"node": "w-9", "profile": "worker", "address": "192.0.2.9", "dry_run": True},
+            {
+                "node": "w-9",
+                "profile": "worker",
+                "address": "192.0.2.9",
+                "dry_run": False,
+                "test": True,
+            },
         )
     ]
     assert (result["name"], result["result"], result["changes"]) == ("w-9", True, {})
@@ -78,7 +94,7 @@ def test_added() -> None:
 def test_runner_without_result_fails(answer: Any) -> None:
     states = load("metalk8s_expand", False)
     states.call_runner = lambda *_: answer
-    assert states.expanded("any")["result"] is False
+    assert states.expanded("any", nodes="w-1")["result"] is False
 
 
 @pytest.mark.parametrize(

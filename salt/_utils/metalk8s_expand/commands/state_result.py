@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import cast
 
-from metalk8s_expand.commands.boundary import StateResult
+from metalk8s_expand.commands.boundary import FailedStateResult, StateResult
 from metalk8s_expand.operations.expansion.planning.render import render_plan
 from metalk8s_expand.operations.expansion.planning.schema import PreviewData
 from metalk8s_expand.operations.expansion.step_table import EXPANSION_STEPS
@@ -24,7 +24,9 @@ def build_state_result(name: str, runner_result: object) -> StateResult:
     """Convert what ``expand`` or ``add_node`` returned. Anything unexpected is a failure."""
     if isinstance(runner_result, Mapping):
         if "error" in runner_result and "nodes" not in runner_result:
-            return _build_failure(name, _format_error(runner_result["error"]))
+            error = runner_result["error"]
+            failure = _build_failure(name, _format_error(error))
+            return FailedStateResult(**failure, error=error)
         if runner_result.get("dry_run"):
             return _convert_preview(name, cast(PreviewData, runner_result))
         if "nodes" in runner_result:
@@ -58,6 +60,8 @@ def _convert_preview(name: str, plan: PreviewData) -> StateResult:
                 changes.setdefault(node["node"], []).append(step["name"])
     _add_pending_work(changes, plan.get("pending_work") or {})
     result = None if changes else True
+    if plan["retcode"]:
+        result = False
     return {"name": name, "result": result, "changes": changes, "comment": comment}
 
 

@@ -15,9 +15,10 @@ from typing import Any
 from metalk8s_expand.cluster.config import cluster_values, settings
 from metalk8s_expand.cluster.config.cluster_defaults import complete_settings
 from metalk8s_expand.cluster.config.cluster_values import ClusterConfiguration, SourcedValue
-from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.config.selection import match_names, split_names
+from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE, Settings
 from metalk8s_expand.pillar_guard.isolation import is_guard
-from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.platform.errors import InvalidField, SettingsError
 from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.master import get_pillar_id
@@ -27,6 +28,7 @@ from metalk8s_expand.platform.salt.pillar.compilation import (
     read_master_pillar,
 )
 from metalk8s_expand.platform.salt.pillar.diagnosis import find_pillar_file
+from metalk8s_expand.platform.salt.pillar.merge import RUN_KEY
 from metalk8s_expand.platform.sanitize import sanitize
 
 log = logging.getLogger(__name__)
@@ -130,6 +132,35 @@ def read_valid_declaration(
     compiled = compile_pillar(opts, master_id)
     valid, problems = settings.parse_valid_nodes(compiled.data.get(PILLAR_KEY))
     return valid, compiled.data, compiled.error or settings.build_pillar_error(problems)
+
+
+def read_run_arguments(opts: Mapping[str, Any], job_pillar: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments of ``expand`` that the pillar has for the SLS, or raise SettingsError.
+
+    Some releases of Salt show an orchestration only the pillar files of its saltenv, so the files
+    are read as for the declaration. ``job_pillar`` adds external pillars and the command line.
+    """
+    arguments = {}
+    for pillar in (read_master_pillar(opts), job_pillar):
+        given = pillar.get(RUN_KEY, {})
+        if not isinstance(given, Mapping):
+            hint = "write the arguments of expand below it, or delete it to add all declared nodes"
+            problems = [InvalidField(RUN_KEY, given, "is not a mapping", hint)]
+            settings.raise_problems(INVALID_ARGUMENTS_MESSAGE, problems, code="invalid-argument")
+        arguments.update({str(key): value for key, value in given.items()})
+    return arguments
+
+
+def reject_ambiguous_label(opts: Mapping[str, Any], label: object) -> None:
+    """Raise SettingsError if the name of a state that changes all nodes reads as a selection."""
+    declared, _, _ = read_valid_declaration(opts)
+    text = ",".join(map(str, label)) if isinstance(label, list) else str(label)
+    words = split_names("name", text.lower(), "a label", [])
+    if words and all(match_names([word], declared.nodes) for word in words):
+        message = "looks like a selection, but is only a label"
+        hint = f"add the argument nodes: '{','.join(words)}', or rename the state to add all nodes"
+        problems = [InvalidField("name", label, message, hint)]
+        settings.raise_problems(INVALID_ARGUMENTS_MESSAGE, problems, code="invalid-argument")
 
 
 def build_missing_declaration_error(opts: Mapping[str, Any]) -> SettingsError:
