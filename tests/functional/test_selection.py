@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 from saltfactories.manager import FactoriesManager
 
+from tests import extension, masters
 from tests.fakes.runner import drifted
 from tests.functional.expanding_master import ExpandingMaster
 
@@ -82,7 +85,6 @@ def test_sls_finds_its_arguments_beside_the_declaration(
         (f"{RUN_KEY}:\n  nodes:\n", "invalid-argument"),
         (f"{RUN_KEY}:\n  name: w-1\n", "invalid-argument"),
         (f"{RUN_KEY}:\n  nodes: w-1\ndry_run: true\n", "pillar-invalid"),
-        (f"{RUN_KEY}: nodes: w-1\n", "pillar-invalid"),
     ],
 )
 def test_sls_rejects_broken_arguments(master, tmp_path, text, code) -> None:
@@ -90,6 +92,16 @@ def test_sls_rejects_broken_arguments(master, tmp_path, text, code) -> None:
 
     assert (state["result"], list_changed(master)) == (False, []), state
     assert state["error"]["code"] == code
+
+
+@pytest.mark.slow
+def test_sls_fails_if_the_file_with_its_arguments_does_not_render(master, tmp_path) -> None:
+    (tmp_path / "pillar/top.sls").write_text("base: {lab_master: [declared, run]}")
+    (tmp_path / "pillar/run.sls").write_text(f"{RUN_KEY}: nodes: w-1\n")
+
+    result = master.run("state.orchestrate", "metalk8s_expand.expand", saltenv="metalk8s-2.0")
+
+    assert (result.returncode, list_changed(master)) == (1, [])
 
 
 @pytest.mark.parametrize("test", [False, pytest.param(True, marks=pytest.mark.slow)])
@@ -138,3 +150,23 @@ def test_execution_module_rejects_null(master, argument) -> None:
     result = master.run("salt.cmd", "metalk8s_expand.check_ssh", argument)
 
     assert "CommandExecutionError" in result.stdout, result
+
+
+@pytest.mark.slow
+def test_state_on_the_masters_minion_reads_the_masters_pillar(master, tmp_path) -> None:
+    config = {"id": "lab", "root_dir": str(tmp_path / "minion"), **extension.options()}
+    (tmp_path / "conf/minion").write_text(json.dumps(config))
+    salt_call = [sys.executable, "-c", "from salt.scripts import salt_call; salt_call()"]
+    options = ["--local", f"--config-dir={tmp_path}/conf", "--out=json"]
+
+    result = subprocess.run(
+        [*salt_call, *options, "state.single", EXPANDED, "name=w-1"],
+        cwd=tmp_path,
+        env=extension.environment(extension.LIBRARY),
+        capture_output=True,
+        timeout=masters.LIMIT_S,
+        check=False,
+    )
+
+    [state] = json.loads(result.stdout)["local"].values()
+    assert state["error"]["code"] == "invalid-argument", state

@@ -13,6 +13,7 @@ from salt.exceptions import CommandExecutionError
 from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.commands import preflight as preflight_commands
+from metalk8s_expand.commands.boundary import OMITTED
 from metalk8s_expand.commands.context import CommandContext
 from tests import extension
 from tests.fakes.cluster import FakeCluster
@@ -101,4 +102,6 @@ def test_arguments_match_the_runners(module: Any, function: str) -> None:
     runner = RunnerCalls(module._context())._plugin
 
     expected = inspect.signature(getattr(runner, function))
-    assert inspect.signature(getattr(module, function)) == expected
+    assert str(inspect.signature(getattr(module, function))) == str(expected).replace(
+        "=None", f"={OMITTED!r}"
+    )

@@ -281,7 +281,8 @@ def _check_text_depth(text: str) -> None:
             depth += isinstance(event, yaml.CollectionStartEvent)
             depth -= isinstance(event, yaml.CollectionEndEvent)
             if depth > MAX_DEPTH:
-                raise ValueError(f"line {event.start_mark.line + 1}: {_TOO_DEEP}")
+                mark: Any = event.start_mark
+                raise ValueError(f"line {mark.line + 1}: {_TOO_DEEP}")
 
 
 def _check_data_depth(data: Any) -> None:
