@@ -21,6 +21,9 @@ BREAKS: list[str] = [
     "error_codes pods-unschedulable",
     "error_codes taints-not-kept",
     "error_codes workload-starting",
+    # Null no longer selects the default.
+    "argument runners/metalk8s_expand.* *=None",
+    "argument modules/metalk8s_expand.check_ssh *=None",
 ]
 
 

@@ -258,3 +258,19 @@ def test_unverified_redeployment_is_repeated_after_an_uncordon_by_hand(cluster, 
     cluster.uncordon("w-1")
     assert cluster.run(command)["retcode"] == 0
     assert len(cluster.deployments_of("w-1")) == 2
+
+
+@pytest.mark.parametrize(
+    ("preview", "function"),
+    [("plan", "expand"), ("expand dry_run=True", "expand"), ("prepare dry_run=True", "prepare")],
+)
+def test_preview_exits_as_its_run_if_one_node_is_rejected(cluster, preview, function):
+    cluster.declare("w-2", "w-3")
+    cluster.pillar["nodes"]["w-3"]["version"] = "9.9.9"
+
+    plan = cluster.run(preview)
+    report = cluster.run(f"{function} plan={plan['digest']}")
+
+    assert (plan["retcode"], plan["refusal"]) == (ConflictError.retcode, None)
+    assert report["retcode"] == plan["retcode"]
+    assert {node["name"]: node["ok"] for node in report["nodes"]} == {"w-2": True, "w-3": False}

@@ -179,7 +179,9 @@ def changes_nothing_unless_it_runs(cluster, outcome):
 
 
 def explains_its_exit_code(cluster, outcome):
-    if outcome.exit_code and not (outcome.errors or outcome.result.get("refused")):
+    if outcome.exit_code and not (
+        outcome.errors or outcome.result.get("refused") or outcome.is_partly_refused
+    ):
         yield f"exit code {outcome.exit_code} without an error"
     notes = outcome.report.get("note_details", ())
     if outcome.exit_code == 1 or any(note["code"] == "internal-error" for note in notes):
@@ -336,7 +338,9 @@ def follows_its_plan(cluster, outcome, preview):
         return
     # Only a run installs what MetalK8s's own check of a host needs.
     is_predictable = not (outcome.fault or any(each.conflict for each in cluster.machines.values()))
-    if is_predictable and bool(outcome.report) == bool(preview.exit_code):
+    starts = not preview.exit_code or preview.is_partly_refused
+    is_failure_lost = preview.exit_code and not outcome.exit_code
+    if is_predictable and (bool(outcome.report) != starts or is_failure_lost):
         yield f"the dry run ended with {preview.exit_code}, and the run with {outcome.exit_code}"
     announced = set(_list_announced(preview.result))
 

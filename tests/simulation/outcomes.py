@@ -76,6 +76,13 @@ class Outcome:
         holders = [self.report or result, *self.report.get("nodes", ())]
         return list(filter(None, [result.get("refusal"), *(each.get("error") for each in holders)]))
 
+    @property
+    def is_partly_refused(self):
+        """Whether this previews a run that starts, but rejects some of its nodes."""
+        result = self.result or {}
+        nodes = [*result.get("control_plane", ()), *result.get("workers", ())]
+        return not self.errors and any(node["refused"] for node in nodes)
+
     @cached_property
     def advice(self):
         """The suggested commands of this extension, starting with those of the errors."""

@@ -93,7 +93,7 @@ def perform(ctx: CommandContext, action: Action) -> Result:
     options = action.options
     if options.dry_run:
         preview = action.preview(ctx, action.read_settings(ctx))
-        retcode = preview.error.retcode if preview.error else 0
+        retcode = preview.error.retcode if preview.error else preview.data.get("retcode", 0)
         data = {**preview.data, "dry_run": True, "retcode": retcode}
         return ctx.render(lambda _: preview.render(action.build_command(plan=preview.digest)), data)
     if options.confirm:

@@ -81,6 +81,7 @@ class Prepare(Expand):
                 errors.append(checked.rejection)
                 # The run compares the digest before it checks the hosts.
                 data = cast(PreviewData, {**data, **checked.as_dict(), "digest": plan.digest})
+                data["retcode"] = checked.retcode
         error = next(filter(None, errors), None)
         data["refusal"] = error.as_dict() if error else None
         return Preview(data, partial(render_plan, data), error, has_work=bool(data["waves"]))

@@ -2,7 +2,7 @@
 
 import logging
 import sys
-from typing import Any, Dict, List, Mapping, Optional, Tuple
+from typing import Any, Dict, Mapping, Optional, Tuple
 
 from metalk8s_expand.platform.salt_calls.dispatch import runs_in_salt
 
@@ -21,15 +21,6 @@ def read_master_id(conf_file: str) -> str:
     import salt.config
 
     return str(salt.config.master_config(conf_file)["id"])
-
-
-@runs_in_salt
-def parse_command_line(words: List[Any]) -> Tuple[List[Any], Dict[str, Any]]:
-    """Return the positional and keyword arguments that ``salt-run`` makes of these words."""
-    from salt.utils.args import parse_input
-
-    positional, named = parse_input(words, condition=False)
-    return positional, named
 
 
 @runs_in_salt

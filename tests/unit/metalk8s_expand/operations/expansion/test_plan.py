@@ -9,7 +9,6 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-import yaml
 
 from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.config.settings import Settings
@@ -347,9 +346,8 @@ def test_text_of_empty_plan_has_no_steps() -> None:
     assert "Nothing to do" in shown(Plan().as_dict())
 
 
-def test_text_of_plan_shows_port_that_yaml_has_read() -> None:
-    """The port 022 of a YAML file is 18: the text of the file is lost before it is parsed."""
-    entry = yaml.safe_load("{profile: worker, address: 192.0.2.5, ssh: {port: 022}}")
+def test_text_of_plan_shows_unusual_port() -> None:
+    entry = {"profile": "worker", "address": "192.0.2.5", "ssh": {"port": 18}}
     nodes = {
         "w-5": entry,
         "w-6": {"profile": "worker", "address": "192.0.2.6", "ssh": {"port": 22}},

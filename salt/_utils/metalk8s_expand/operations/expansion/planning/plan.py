@@ -436,6 +436,11 @@ class Plan:
         return new_nodes[0]
 
     @property
+    def retcode(self) -> int:
+        """The exit code of a run that starts, and in which no step fails."""
+        return ConflictError.retcode if self.rejected else 0
+
+    @property
     def rejection(self) -> ExpandError | None:
         """The error to raise if all nodes that need something are rejected, or else None.
 

@@ -91,7 +91,7 @@ def preview_expansion(
 
     first_error = next(filter(None, errors), None)
     data["refusal"] = first_error.as_dict() if first_error else None
-    data["retcode"] = first_error.retcode if first_error else 0
+    data["retcode"] = first_error.retcode if first_error else plan.retcode
     return ExpansionPreview(plan, data, first_error, warnings, hosts)
 
 
