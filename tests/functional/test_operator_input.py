@@ -88,6 +88,7 @@ def test_none_of_a_program_is_rejected(call: Call) -> None:
 
     assert set(list_paths(call("expand", None, **lost))) == {"nodes", *lost}
     assert list_paths(call("replace_node", "w-1", new=None)) == ["new"]
+    assert call("expand", accept_loss=None, probe=None) == call("expand")
 
 
 @pytest.mark.parametrize(

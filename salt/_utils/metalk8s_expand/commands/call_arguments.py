@@ -18,6 +18,8 @@ from metalk8s_expand.runs.options import list_optional_flags
 
 # The parameter through which a function accepts the declaration of one node.
 _DECLARATION = "kwargs"
+# A lost value of these makes no run do more than it was meant to.
+_NULLABLE = ("accept_loss", "probe")
 
 
 class PositionalName(str):
@@ -74,14 +76,14 @@ def parse_call(
 
 
 def _find_nulls(arguments: Mapping[str, object]) -> list[InvalidField]:
-    """Reject what a template or ``jq`` makes of a missing value, which is never the default.
+    """Reject what a template or ``jq`` makes of a missing value.
 
     A null ``nodes`` would select every node, and a null ``plan`` would skip the approval.
     """
     return [
         InvalidField(key, None, "is null", "give it a value, or omit it to use the default")
         for key, value in arguments.items()
-        if value is None
+        if value is None and key not in _NULLABLE
     ]
 
 

@@ -156,7 +156,10 @@ def describe_losses(losses: Iterable[Loss]) -> list[Problem]:
     for subject, group in groups.items():
         details = {loss.what: loss.detail for loss in group}
         plain = ", ".join(what for what in details if not details[what]).replace(", loses ", ", ")
-        parts = [plain, *(Hint(what, ": ", detail) for what, detail in details.items() if detail)]
+        parts: list[Text] = [
+            plain,
+            *(Hint(what, ": ", detail) for what, detail in details.items() if detail),
+        ]
         first = min(group, key=lambda loss: list(LossCode).index(loss.code))
         nodes = {loss.node for loss in group}
         node = nodes.pop() if len(nodes) == 1 else None
