@@ -63,6 +63,7 @@ ACCOUNTS = (
     Account("mk-stuck-python", path="stuck-python"),
     Account("mk-no-sudo", path="python-alone"),
     Account("mk-sudo", sudoers=NOPASSWD),
+    Account("mk-salt", path="scratch/bin:/usr/bin:/bin", sudoers=NOPASSWD),
     Account("mk-sudo-password", sudoers="{name} ALL=(ALL) ALL"),
     Account("mk-sudo-tty", sudoers="Defaults:{name} requiretty\n" + NOPASSWD),
     Account("mk-sudo-listed", sudoers="{name} ALL=(ALL) ALL, NOPASSWD: /usr/bin/id"),

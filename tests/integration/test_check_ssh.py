@@ -14,6 +14,8 @@ from typing import Any
 import mock
 import pytest
 
+from metalk8s_expand.cluster.hosts import roster
+from metalk8s_expand.cluster.nodes.spec import SshSpec
 from metalk8s_expand.operations.preflight.ssh import check_ssh
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.ssh import command, process
@@ -69,8 +71,10 @@ def test_host_with_sudo_passes(server: Server) -> None:
 
 @pytest.mark.parametrize("host", ["::1", "[::1]"])
 def test_host_with_ipv6_address_passes(server: Server, host: str) -> None:
-    entry = {"host": host, "port": server.port, "user": "mk-good", "priv": str(server.key)}
-    target = Target.from_roster("w-1", {**entry, "ssh_options": trusting(server.known_hosts)})
+    node = mock.Mock(ssh=SshSpec(host, server.port, "mk-good", str(server.key)))
+    node.name = "w-1"
+    shared = roster.RosterSettings(known_hosts=str(server.known_hosts))
+    [target] = roster.build_ssh_targets([node], shared)
     assert isinstance(check_ssh(SshClient(), [target], TIMEOUT)["w-1"], dict)
 
 

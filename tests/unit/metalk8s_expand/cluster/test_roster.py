@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import mock
 import pytest
+from salt.client.ssh.shell import Shell
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.hosts import roster
@@ -53,7 +55,7 @@ DECLARED = Settings({"w-1": node("w-1", host="192.0.2.99"), "w-2": node("w-2")})
 
 
 def names(tgt: Any, tgt_type: str = "glob") -> set[str]:
-    return set(roster.build_entries(lambda: FakeKube(*NODES), DECLARED, tgt, tgt_type, ACCESS))
+    return set(roster.match_targets(lambda: FakeKube(*NODES), DECLARED, tgt, tgt_type, ACCESS))
 
 
 @pytest.mark.parametrize(
@@ -100,15 +102,24 @@ def test_bad_nodes_are_named_in_warning(caplog: pytest.LogCaptureFixture) -> Non
 
 
 def test_pillar_overrides_node_object() -> None:
-    resolved = roster.build_entries(lambda: FakeKube(*NODES), DECLARED, "w-*", "glob", ACCESS)
-    assert resolved["w-1"]["host"] == "192.0.2.99"
+    resolved = roster.match_targets(lambda: FakeKube(*NODES), DECLARED, "w-*", "glob", ACCESS)
+    assert resolved["w-1"].host == "192.0.2.99"
 
 
-def test_an_entry() -> None:
-    assert roster.build_entry("n", SshSpec("h", 23, "me", "/k", True), roster.RosterSettings(known_hosts="/kh")) == {
-        "host": "h", "port": 23, "user": "me", "priv": "/k", "sudo": True,
-        "ssh_options": ["StrictHostKeyChecking=yes", "UserKnownHostsFile=/kh"],
-    }  # fmt: skip
+def build_target(ssh: SshSpec, shared: roster.RosterSettings) -> Target:
+    declared = replace(DECLARED, nodes={"n": replace(DECLARED.node("w-1"), name="n", ssh=ssh)})
+    return roster.match_targets(FakeKube, declared, "n", "glob", shared)["n"]
+
+
+def test_salt_ssh_passes_our_options_and_no_others(kube: FakeKube) -> None:
+    opts = {**OPTS, "no_host_keys": True, "ssh_options": ['ProxyCommand="ssh -W %h:%p jump"']}
+    entry = roster.resolve_entries(opts, "w-2")["w-2"]
+    target = roster.resolve_targets(opts, "w-2")["w-2"]
+
+    given = shlex.split(Shell(opts, **entry)._cmd_str("true"))[2:-1]
+
+    assert given == target.build_options(connect_timeout=roster.CONNECT_TIMEOUT_S)
+    assert {"StrictHostKeyChecking=yes", "CheckHostIP=no"} <= set(given)
 
 
 @pytest.mark.parametrize(("sudo", "arguments"), [(True, "sudo"), (False, "")])
@@ -116,36 +127,26 @@ def test_pre_flight_script_of_the_master_is_in_each_entry(
     tmp_path: Path, sudo: bool, arguments: str
 ) -> None:
     opts = {**OPTS, "conf_file": str(tmp_path / "master")}
-    without = roster.build_entry(
-        "n", SshSpec("h", sudo=sudo), roster.build_settings(opts, Settings())
-    )
-    assert not [key for key in without if "pre_flight" in key]
+    node = {"profile": "worker", "address": "192.0.2.2", "version": "1", "ssh": {"sudo": sudo}}
     script = tmp_path / "ssh-preflight.sh"
-    script.touch()
-    entry = roster.build_entry(
-        "n", SshSpec("h", sudo=sudo), roster.build_settings(opts, Settings())
-    )
-    assert entry == {
-        **without,
-        "ssh_pre_flight": str(script),
-        "ssh_pre_flight_args": arguments,
-    }
-    assert Target.from_roster("n", entry).pre_flight == str(script)
+    with mock.patch.object(roster, "read_declared_pillar", return_value={"nodes": {"n": node}}):
+        without = roster.resolve_entries(opts, "n")["n"]
+        script.touch()
+        entry = roster.resolve_entries(opts, "n")["n"]
+    assert not [key for key in without if "pre_flight" in key]
+    assert entry == {**without, "ssh_pre_flight": str(script), "ssh_pre_flight_args": arguments}
 
 
 def test_unknown_key_is_accepted_only_where_declared() -> None:
-    entry = roster.build_entry(
-        "n", SshSpec("h"), roster.RosterSettings(known_hosts="/kh", host_keys="accept-new")
-    )
-    assert entry["ssh_options"] == ["StrictHostKeyChecking=accept-new", "UserKnownHostsFile=/kh"]
+    shared = roster.RosterSettings(known_hosts="/kh", host_keys="accept-new")
+    options = build_target(SshSpec("h"), shared).options
+    assert options == ("StrictHostKeyChecking=accept-new", "UserKnownHostsFile=/kh")
 
 
 def test_key_of_first_contact_is_written_beside_the_configuration(tmp_path: Path) -> None:
     opts = {**OPTS, "cachedir": str(tmp_path), "conf_file": str(tmp_path / "salt" / "master")}
     declared = Settings(host_keys="accept-new")
-    options = roster.build_entry("n", SshSpec("h"), roster.build_settings(opts, declared))[
-        "ssh_options"
-    ]
+    options = list(build_target(SshSpec("h"), roster.build_settings(opts, declared)).options)
     directory = tmp_path / "salt" / "metalk8s-expand"
     assert options == [
         "StrictHostKeyChecking=accept-new",
@@ -154,9 +155,7 @@ def test_key_of_first_contact_is_written_beside_the_configuration(tmp_path: Path
     ]
     assert directory.stat().st_mode & 0o777 == 0o700
     opts["known_hosts_file"] = "/kh"
-    options = roster.build_entry("n", SshSpec("h"), roster.build_settings(opts, declared))[
-        "ssh_options"
-    ]
+    options = list(build_target(SshSpec("h"), roster.build_settings(opts, declared)).options)
     assert options == ["StrictHostKeyChecking=accept-new", "UserKnownHostsFile=/kh"]
 
 
@@ -164,9 +163,7 @@ def test_declared_key_is_the_only_accepted_key(tmp_path: Path) -> None:
     access = roster.RosterSettings(
         known_hosts="/kh", host_keys="accept-new", declared_keys=str(tmp_path / "keys")
     )
-    options = roster.build_entry("n", SshSpec("h", host_key="ssh-ed25519 AAAA"), access)[
-        "ssh_options"
-    ]
+    options = list(build_target(SshSpec("h", host_key="ssh-ed25519 AAAA"), access).options)
     [key_file] = (tmp_path / "keys").iterdir()
     assert options == [
         "StrictHostKeyChecking=yes",
@@ -216,12 +213,9 @@ def test_empty_declaration_gives_no_error(kube: FakeKube) -> None:
         assert set(roster.resolve_entries(OPTS, "*")) == {"w-1", "w-10", "cp-1"}
 
 
-def test_options_of_the_master(kube: FakeKube, caplog: pytest.LogCaptureFixture) -> None:
-    resolved = roster.resolve_entries(
-        {**OPTS, "known_hosts_file": "/kh", "no_host_keys": True}, "w-2"
-    )
-    assert resolved["w-2"]["ssh_options"][1] == "UserKnownHostsFile=/kh"
-    assert "no_host_keys" in caplog.text
+def test_known_hosts_file_of_the_master(kube: FakeKube) -> None:
+    resolved = roster.resolve_entries({**OPTS, "known_hosts_file": "/kh"}, "w-2")
+    assert "UserKnownHostsFile=/kh" in resolved["w-2"]["ssh_options"]
 
 
 @pytest.mark.parametrize(
@@ -233,12 +227,8 @@ def test_options_of_the_master(kube: FakeKube, caplog: pytest.LogCaptureFixture)
 )
 def test_ssh_options_of_the_master_follow_ours(configured):
     shared = roster.build_settings({**OPTS, "ssh_options": configured}, DECLARED)
-    entry = roster.build_entry("n", SshSpec("h"), shared)
+    given_to_ssh = build_target(SshSpec("h"), shared).options
 
-    given_to_ssh = Target.from_roster("n", entry).options
-    given_by_salt_ssh = tuple(shlex.split(" ".join(entry["ssh_options"])))
-
-    assert given_to_ssh == given_by_salt_ssh
     assert given_to_ssh[0] == "StrictHostKeyChecking=yes"
     assert given_to_ssh[-1] == "ProxyCommand=ssh -W %h:%p jump"
 

@@ -18,11 +18,10 @@ NODES = {
 }
 
 
-def warn(known_hosts: Path, policy: str = "accept-new", no_host_keys: bool = True) -> list[str]:
+def warn(known_hosts: Path, policy: str = "accept-new") -> list[str]:
     opts = {
         "cachedir": str(known_hosts.parent),
         "known_hosts_file": str(known_hosts),
-        "no_host_keys": no_host_keys,
     }
     declared = settings.parse({"defaults": {"version": "2"}, "host_keys": policy, "nodes": NODES})
     return find_warnings(opts, declared, declared.nodes.values())
@@ -35,10 +34,6 @@ def known_hosts(tmp_path: Path) -> Path:
 
 def test_no_warning_if_unknown_keys_are_rejected(known_hosts: Path) -> None:
     assert warn(known_hosts, policy=settings.HOST_KEYS_KNOWN) == []
-
-
-def test_no_warning_if_salt_ssh_follows_the_roster(known_hosts: Path) -> None:
-    assert warn(known_hosts, no_host_keys=False) == []
 
 
 def test_warning_names_the_nodes_without_any_key(known_hosts: Path) -> None:

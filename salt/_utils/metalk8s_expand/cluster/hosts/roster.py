@@ -46,6 +46,8 @@ log = logging.getLogger(__name__)
 
 KNOWN_HOSTS = "known_hosts"
 PRE_FLIGHT_SCRIPT = "ssh-preflight.sh"
+# Salt's default for ``ssh_timeout``.
+CONNECT_TIMEOUT_S = 60
 # The value of OpenSSH's StrictHostKeyChecking for each host key policy in the pillar.
 STRICT_HOST_KEY_CHECKING = {
     settings.HOST_KEYS_KNOWN: "yes",
@@ -66,8 +68,8 @@ class RosterEntry(_OptionalEntryFields):
     host: str
     port: int
     user: str
-    # The path of the private key.
     priv: str
+    passwd: str
     sudo: bool
     ssh_options: list[str]
 
@@ -87,8 +89,6 @@ class RosterSettings:
     accepted_keys: str = ""
     # The path of the script that salt-ssh runs first on each host, or "" if there is none.
     pre_flight: str = ""
-    # The ``minion_opts`` of the master's ``roster_defaults``, which MetalK8s's states rely on.
-    minion_options: Mapping[str, Any] = field(default_factory=dict)
     # The nodegroups in the master's configuration.
     nodegroups: Mapping[str, Any] = field(default_factory=dict)
     # The master's ``ssh_options``. Salt only uses them for an entry that has none of its own.
@@ -102,14 +102,14 @@ class RosterSettings:
 def resolve_entries(
     opts: Mapping[str, Any], tgt: str | Iterable[str], tgt_type: str = "glob"
 ) -> dict[str, RosterEntry]:
-    """Return the roster entries for a Salt target, using the master's pillar and kubeconfig."""
-    if option := find_option_that_skips_host_keys(opts):
-        log.warning(
-            "%s is set for the master, so salt-ssh verifies no host key; expand verifies them"
-            " first, and so does: %s",
-            option,
-            build_command("check_ssh"),
-        )
+    targets = resolve_targets(opts, tgt, tgt_type)
+    return {name: _build_entry(opts, target) for name, target in targets.items()}
+
+
+def resolve_targets(
+    opts: Mapping[str, Any], tgt: str | Iterable[str], tgt_type: str = "glob"
+) -> dict[str, Target]:
+    """Return the hosts that a Salt target matches, using the master's pillar and kubeconfig."""
     declared, problems = settings.parse_valid_nodes(read_declared_pillar(opts))
     for problem in problems:
         log.warning("%s", problem)
@@ -119,17 +119,17 @@ def resolve_entries(
         "the declaration of this node is invalid", target_problems, ", ".join(names)
     )
     shared = build_settings(opts, declared)
-    return build_entries(lambda: find_kubeconfig(opts).connect(), declared, tgt, tgt_type, shared)
+    return match_targets(lambda: find_kubeconfig(opts).connect(), declared, tgt, tgt_type, shared)
 
 
-def build_entries(
+def match_targets(
     connect: Callable[[], Kube],
     declared: Settings,
     tgt: str | Iterable[str],
     tgt_type: str,
     shared: RosterSettings,
-) -> dict[str, RosterEntry]:
-    """Return the salt-ssh roster entries for a Salt target, by node name.
+) -> dict[str, Target]:
+    """Return the hosts that a Salt target matches, by node name.
 
     ``declared`` is the parsed ``metalk8s_expand`` pillar, and ``shared`` holds the SSH settings
     that all hosts share. ``connect`` creates a Kubernetes client, and is called only if Node
@@ -142,7 +142,7 @@ def build_entries(
     for name, node in declared.nodes.items():
         roles_by_node[name] = node.roles
 
-    entries = {}
+    targets = {}
     for name in salt_targets.match_target(tgt, tgt_type, roles_by_node, shared.nodegroups):
         try:
             ssh = _resolve_ssh(name, nodes, declared.nodes, shared.key_directory)
@@ -151,9 +151,9 @@ def build_entries(
                 raise
             log.warning("left out of the roster: %s", error)
         else:
-            entries[name] = build_entry(name, ssh, shared)
-    log.debug("roster: the target matches %s hosts", len(entries))
-    return entries
+            targets[name] = _build_target(name, ssh, shared)
+    log.debug("roster: the target matches %s hosts", len(targets))
+    return targets
 
 
 def _fetch_nodes(
@@ -216,7 +216,6 @@ def build_settings(opts: Mapping[str, Any], declared: Settings) -> RosterSetting
         declared_keys=str(cache.locate_directory(opts) / "host_keys"),
         accepted_keys=accepted_keys,
         pre_flight=locate_pre_flight_script(opts),
-        minion_options=(opts.get("roster_defaults") or {}).get("minion_opts") or {},
         nodegroups=nodegroups,
         ssh_options=read_ssh_options(opts),
     )
@@ -249,44 +248,50 @@ def locate_pre_flight_script(opts: Mapping[str, Any]) -> str:
 
 
 def build_ssh_targets(nodes: Iterable[NodeSpec], shared: RosterSettings) -> list[Target]:
-    """Return SSH targets that connect to these nodes the same way that salt-ssh would."""
-    return [
-        Target.from_roster(node.name, build_entry(node.name, node.ssh, shared)) for node in nodes
-    ]
+    return [_build_target(node.name, node.ssh, shared) for node in nodes]
 
 
-def build_entry(name: str, ssh: SshSpec, shared: RosterSettings) -> RosterEntry:
-    """Return the salt-ssh roster entry of one host.
-
-    If the pillar gives the host's public SSH key, it is also written to a file in the master's
-    cache, for OpenSSH to read. With this entry, SSH always rejects a changed host key, and rejects
-    an unknown one unless the pillar's host key policy accepts new keys.
-    """
+def _build_target(name: str, ssh: SshSpec, shared: RosterSettings) -> Target:
     # OpenSSH uses the first value of an option, so the master's cannot override ours.
-    options = [*_build_host_key_options(name, ssh, shared), *shared.ssh_options]
+    options = (*_build_host_key_options(name, ssh, shared), *shared.ssh_options)
+    host = ssh.host.strip("[]")
+    return Target(
+        name, host, ssh.port, ssh.user, ssh.key_path, ssh.sudo, options, shared.pre_flight
+    )
+
+
+def _build_entry(opts: Mapping[str, Any], target: Target) -> RosterEntry:
+    """Return a roster entry with which salt-ssh passes our options to OpenSSH, and no others.
+
+    For an entry with a key or a password, Salt puts its own options first, and those disable the
+    host key check if the master has ``no_host_keys``, as MetalK8s's does. See ``_cmd_str`` in
+    https://github.com/saltstack/salt/blob/00464f8d043d/salt/client/ssh/shell.py
+    """
+    arguments = target.build_options(connect_timeout=CONNECT_TIMEOUT_S)
     entry: RosterEntry = {
-        "host": ssh.host,
-        "port": ssh.port,
-        "user": ssh.user,
-        "priv": ssh.key_path,
-        "sudo": ssh.sudo,
-        "ssh_options": list(map(shlex.quote, options)),
+        "host": target.host,
+        "port": target.port,
+        "user": target.user,
+        # If these were absent, Salt would take them from the master's configuration.
+        "priv": "",
+        "passwd": "",
+        "sudo": target.sudo,
+        "ssh_options": [shlex.quote(word) for word in arguments if word != "-o"],
     }
-    if shared.minion_options:
-        entry["minion_opts"] = dict(shared.minion_options)
-    if shared.pre_flight:
-        entry["ssh_pre_flight"] = shared.pre_flight
+    # MetalK8s's states rely on these.
+    if minion_options := (opts.get("roster_defaults") or {}).get("minion_opts"):
+        entry["minion_opts"] = dict(minion_options)
+    if target.pre_flight:
+        entry["ssh_pre_flight"] = target.pre_flight
         # The script calls sudo itself if it gets this argument.
-        entry["ssh_pre_flight_args"] = "sudo" if ssh.sudo else ""
+        entry["ssh_pre_flight_args"] = "sudo" if target.sudo else ""
     return entry
 
 
 def store_entry(opts: Mapping[str, Any], declared: Settings, node: NodeSpec, target: str) -> None:
     """Add a host to the roster ``metalk8s_expand_preparing``, under the ID ``target``."""
-    entry = build_entry(node.name, node.ssh, build_settings(opts, declared))
+    entry = _build_entry(opts, _build_target(node.name, node.ssh, build_settings(opts, declared)))
     entry["thin_dir"] = THIN_DIRECTORY
-    # sshd's banner would hide the output of a failed command.
-    entry["ssh_options"].insert(0, "LogLevel=ERROR")
     path = _locate_entry(opts, target)
     cache.store_file(str(path.parent), path.name, json.dumps(entry))
 
@@ -302,9 +307,8 @@ def _locate_entry(opts: Mapping[str, Any], name: str) -> Path:
 def _build_host_key_options(name: str, ssh: SshSpec, shared: RosterSettings) -> list[str]:
     """Return the OpenSSH options that verify the host's key.
 
-    If the pillar gives the key (``ssh.host_key``), it is written to a file that is passed as
-    GlobalKnownHostsFile. UserKnownHostsFile would not do: OpenSSH uses the first value of an
-    option, and Salt may already have set that one.
+    If the pillar gives the key (``ssh.host_key``), it is written to a file in the master's cache,
+    and no other key counts.
     """
     if not ssh.host_key:
         strict = f"StrictHostKeyChecking={STRICT_HOST_KEY_CHECKING[shared.host_keys]}"
@@ -365,13 +369,3 @@ def _locate_host_key(name: str, ssh: SshSpec, shared: RosterSettings) -> Path:
     # During a replacement, one name has two hosts. Their addresses are not safe in a file name.
     endpoint = hashlib.sha256(f"{ssh.host} {ssh.port}".encode()).hexdigest()[:16]
     return Path(shared.declared_keys) / f"{name}.{endpoint}"
-
-
-def find_option_that_skips_host_keys(opts: Mapping[str, Any]) -> str | None:
-    """Return the master option that stops salt-ssh from verifying host keys, if one is set.
-
-    Salt puts its StrictHostKeyChecking=no before the roster's options, and the first value wins.
-    See ``_key_opts`` and ``_cmd_str`` in
-    https://github.com/saltstack/salt/blob/00464f8d043d/salt/client/ssh/shell.py
-    """
-    return next((name for name in ("no_host_keys", "ignore_host_keys") if opts.get(name)), None)

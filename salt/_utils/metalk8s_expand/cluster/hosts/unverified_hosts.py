@@ -1,13 +1,4 @@
-"""Find the hosts whose SSH key is neither declared nor known.
-
-MetalK8s sets ``no_host_keys`` on its master, which overrides the roster, so salt-ssh accepts any
-key. That alone needs no warning: before salt-ssh runs, ``check_ssh`` logs in with the roster's
-options only. It verifies a key in known_hosts just as well as a declared one, and rejects a host
-that has neither, unless the pillar has ``host_keys: accept-new``.
-
-MetalK8s sets the option in
-https://github.com/scality/metalk8s/blob/128.0.1/salt/metalk8s/salt/master/files/master-99-metalk8s.conf.j2#L46
-"""
+"""Find the hosts whose SSH key is neither declared nor known."""
 
 from __future__ import annotations
 
@@ -34,8 +25,7 @@ def find_warnings(
     opts: Mapping[str, Any], settings: Settings, nodes: Iterable[NodeSpec]
 ) -> list[Problem]:
     """Return a warning that names the ``nodes`` for which any host key would be accepted."""
-    option = roster.find_option_that_skips_host_keys(opts)
-    if not option or settings.host_keys != HOST_KEYS_ACCEPT_NEW:
+    if settings.host_keys != HOST_KEYS_ACCEPT_NEW:
         return []
     shared = roster.build_settings(opts, settings)
     names = _list_unknown(nodes, shared)
@@ -45,8 +35,7 @@ def find_warnings(
         to_problem(
             Hint(
                 f"nothing verifies the SSH host key of {format_names(names)}: it is not in"
-                f" {shared.known_hosts}, the pillar has host_keys: {HOST_KEYS_ACCEPT_NEW}, and the"
-                f" master has {option}. ",
+                f" {shared.known_hosts}, and the pillar has host_keys: {HOST_KEYS_ACCEPT_NEW}. ",
                 _advise_declaring(names),
             )
         )

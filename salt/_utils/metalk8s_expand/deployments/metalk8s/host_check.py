@@ -18,6 +18,7 @@ from metalk8s_expand.deployments.metalk8s.adjustments.state_calls import (
 )
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.salt.salt_ssh import ROSTER
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.platform.salt.states.orchestration_result import find_minion_failures
 from metalk8s_expand.runs.context import RunContext
@@ -36,7 +37,7 @@ def find_problems(
     try:
         for command in _list_commands(over_ssh, node):
             with run.keep_alive(interruptible=True):
-                result = run.cluster.salt_ssh().run(host_states.ROSTER, target, command)
+                result = run.cluster.salt_ssh().run(ROSTER, target, command)
             problems = list(find_minion_failures({target: result}))
             # A sync returns the names of modules, which look like a list of errors.
             if problems and command[0] != host_states.SYNC_GRAINS_FUNCTION:

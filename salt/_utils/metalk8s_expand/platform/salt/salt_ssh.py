@@ -21,6 +21,27 @@ log = logging.getLogger(__name__)
 
 # The first call may install Python.
 CALL_TIMEOUT_S = 600.0
+# The hosts that a run is installing. MetalK8s's roster verifies no host key, only has hosts with a
+# Node, and fails if they mount /var/tmp with noexec.
+ROSTER = "metalk8s_expand_preparing"
+
+# Each orchestration renders this SLS first. It affects only the process of that job, where it makes
+# every use of salt-ssh take our roster. Overriding the argument of each state would miss nested
+# orchestrations, and functions that do not pass it on.
+ROSTER_SLS = "metalk8s_expand_roster"
+ROSTER_SOURCE = f"""#!py
+from salt.roster import Roster
+
+
+def find_targets(roster, tgt, tgt_type):
+    # Salt would ignore a missing roster, and connect to any host that has the target's name.
+    return roster.rosters["{ROSTER}.targets"](tgt, tgt_type)
+
+
+def run():
+    Roster.targets = find_targets
+    return {{}}
+"""
 
 # The directories of salt-ssh on a host, by SSH user.
 _thin_directories: dict[str, list[str]] = {}

@@ -1,6 +1,6 @@
 """Run a command on a host over OpenSSH, with a timeout.
 
-We pass the same options as salt-ssh would for the roster entry, so a check here predicts whether
+salt-ssh gets the same options from the roster, so a check here predicts whether
 salt-ssh will work. A healthy host needs a single ``ssh`` process, even for a Python script, because
 the host's shell selects the interpreter. Failures are diagnosed afterwards.
 """

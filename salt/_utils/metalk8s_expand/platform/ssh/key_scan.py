@@ -32,7 +32,6 @@ KEY_FAMILIES = (
 SCAN_OPTIONS = (
     "StrictHostKeyChecking=accept-new",
     "GlobalKnownHostsFile=/dev/null",
-    "CheckHostIP=no",
     "VerifyHostKeyDNS=no",
     "PreferredAuthentications=none",
     "ClearAllForwardings=yes",

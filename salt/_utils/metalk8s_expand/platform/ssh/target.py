@@ -1,17 +1,20 @@
-"""An SSH target, and the OpenSSH command line that salt-ssh would use for it."""
+"""An SSH target, and the OpenSSH options with which both we and salt-ssh connect to it."""
 
 from __future__ import annotations
 
 import shlex
-from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
 
-# OpenSSH uses the first value of each option, so these override the roster's. They disable prompts
-# and connection sharing: reusing an earlier connection would hide that the key is now rejected.
-FORCED_OPTIONS = ("BatchMode=yes", "LogLevel=ERROR", "ControlMaster=no", "ControlPath=none")
-# What salt-ssh passes for a roster entry with a key.
-SALT_SSH_OPTIONS = (
+# OpenSSH uses the first value of each option, so these override the master's.
+FORCED_OPTIONS = (
+    "BatchMode=yes",
+    # sshd's banner would hide the output of a failed command.
+    "LogLevel=ERROR",
+    # Reusing an earlier connection would hide that the key is now rejected.
+    "ControlMaster=no",
+    "ControlPath=none",
+    # Before OpenSSH 8.5, a stale key for the host's address would reject the right one.
+    "CheckHostIP=no",
     "KbdInteractiveAuthentication=no",
     "PasswordAuthentication=no",
     "GSSAPIAuthentication=no",
@@ -28,7 +31,7 @@ def unquote_option(option: str) -> str:
 
 @dataclass(frozen=True)
 class Target:
-    """The SSH connection settings of one host, as in an entry of a salt-ssh roster."""
+    """The SSH connection settings of one host."""
 
     name: str
     host: str
@@ -40,20 +43,6 @@ class Target:
     options: tuple[str, ...] = field(default_factory=tuple)
     # The path, on the master, of a script that salt-ssh runs on the host first.
     pre_flight: str = ""
-
-    @classmethod
-    def from_roster(cls, name: str, entry: Mapping[str, Any]) -> Target:
-        """Build a target from an entry of a Salt roster."""
-        return cls(
-            name,
-            str(entry["host"]).strip("[]"),
-            int(entry.get("port") or 22),
-            str(entry.get("user") or "root"),
-            str(entry.get("priv") or ""),
-            entry.get("sudo") is True,
-            tuple(map(unquote_option, entry.get("ssh_options") or ())),
-            str(entry.get("ssh_pre_flight") or ""),
-        )
 
     @property
     def description(self) -> str:
@@ -73,7 +62,6 @@ class Target:
         options = [
             *first,
             *FORCED_OPTIONS,
-            *SALT_SSH_OPTIONS,
             f"ConnectTimeout={max(1, round(connect_timeout))}",
             f"Port={self.port}",
         ]

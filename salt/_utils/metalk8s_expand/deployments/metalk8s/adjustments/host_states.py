@@ -26,8 +26,6 @@ SYNC_GRAINS_FUNCTION = "saltutil.sync_grains"
 WAIT_FUNCTION = "metalk8s_saltutil.wait_minions"
 # Stands for the shell command with which older releases install Python.
 RAW_SHELL = "raw_shell"
-# MetalK8s's roster only has hosts with a Node, and fails if they mount /var/tmp with noexec.
-ROSTER = "metalk8s_expand_preparing"
 # How long a job may take before Salt asks its minion whether it is still running. While the master
 # is slow, the response comes too late, and Salt takes the job for lost.
 JOB_TIMEOUT_S = 300
@@ -112,8 +110,6 @@ def chain_states(states: States) -> list[list[Any]]:
         declarations = {}
         for function, declared in list_declarations(state):
             arguments = {key: value for key, value in declared.items() if key not in _ORDERING}
-            if arguments.get("ssh"):
-                arguments["roster"] = ROSTER
             if arguments.get("name") == SYNC_FUNCTION:
                 # A new minion restarts in the background, and can lose its first job.
                 arguments.setdefault("retry", {"attempts": 3, "interval": 5})

@@ -1,0 +1,192 @@
+"""Run real salt-ssh of both Salt versions against a real sshd, on a master set up like MetalK8s's."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import mock
+import pytest
+import salt.config
+
+from metalk8s_expand.cluster.config import settings
+from metalk8s_expand.cluster.hosts import roster
+from metalk8s_expand.deployments.metalk8s.installer import TRAITS
+from metalk8s_expand.operations.expansion.deploy.failure_hints import explain_failure
+from metalk8s_expand.platform.salt import salt_ssh
+from metalk8s_expand.platform.salt.states import orchestration_result
+from metalk8s_expand.platform.salt.states.orchestrations import Orchestrations
+from tests import masters, old_salt
+from tests.integration.sshd import Server, keygen
+
+pytestmark = pytest.mark.slow
+
+ROSTERS = Path(__file__).resolve().parents[2] / "salt/_roster"
+# It resolves, so salt-ssh would connect to it even without an entry.
+NODE = "localhost"
+RAW = {"tgt": NODE, "fun": "id", "ssh": True, "raw_shell": True, "roster": "kubernetes"}
+TREE = {
+    "host": "user: {cmd.run: [name: id -u]}",
+    "state": f"state: {{salt.state: [tgt: {NODE}, sls: host, ssh: true, roster: kubernetes]}}",
+    # Salt 3002 passes no roster on from this state.
+    "function": f"function: {{salt.function: [name: test.ping, tgt: {NODE}, ssh: true]}}",
+    "nested": "nested: {salt.runner: [name: state.orchestrate, mods: state]}",
+    "raw": f"{{% set result = salt.saltutil.cmd(**{RAW}) %}}"
+    "raw: {test.show_notification: [text: {{ result | json | json }}]}",
+}
+
+
+@pytest.fixture(scope="module")
+def server():
+    running = Server()
+    (running.base / "home/mk-salt").chmod(0o777)
+    try:
+        yield running
+    finally:
+        running.stop()
+
+
+class Master:
+    def __init__(self, base, programs, server):
+        self.base, self.programs, self.server = base, programs, server
+        self.right_key = Path(f"{server.host_key}.pub").read_text()
+        self.wrong_key = Path(f"{keygen(base / 'other')}.pub").read_text()
+        # The entry of MetalK8s's own roster.
+        entry = {"host": "127.0.0.1", "port": server.port, "user": "mk-salt"}
+        entry["priv"] = str(server.key)
+        files = {
+            **{f"tree/{name}.sls": text for name, text in TREE.items()},
+            f"tree/{salt_ssh.ROSTER_SLS}.sls": salt_ssh.ROSTER_SOURCE,
+            "rosters/kubernetes.py": f"def targets(tgt, tgt_type): return {{tgt: {entry}}}",
+            "roster": "{}",
+            "ssh-preflight.sh": "#!/bin/sh\n",
+        }
+        for name, text in files.items():
+            (base / name).parent.mkdir(exist_ok=True)
+            (base / name).write_text(text)
+        shutil.copy(ROSTERS / f"{salt_ssh.ROSTER}.py", base / "rosters")
+
+    def configure(self, host_key=None, **options):
+        config = {
+            **masters.QUICK_OPTIONS,
+            "root_dir": str(self.base),
+            "sock_dir": "/s",
+            "file_roots": {"base": [str(self.base / "tree")]},
+            "roster_dirs": [str(self.base / "rosters")],
+            "roster": "kubernetes",
+            "roster_file": str(self.base / "roster"),
+            "no_host_keys": True,
+            "ssh_passwd": "unused",
+            **options,
+        }
+        (self.base / "master").write_text(json.dumps(config))
+        self.opts = salt.config.master_config(str(self.base / "master"))
+        ssh = {"port": self.server.port, "user": "mk-salt", "sudo": True}
+        if host_key:
+            ssh["host_key"] = host_key.strip()
+        entry = {"profile": "worker", "address": "192.0.2.1", "version": "1", "ssh": ssh}
+        declared = settings.parse({"nodes": {"w-1": entry}})
+        node = declared.node("w-1")
+        node = replace(node, ssh=replace(node.ssh, host="127.0.0.1", key_path=str(self.server.key)))
+        thin = self.server.base / "scratch" / self.base.name
+        with mock.patch.object(roster, "THIN_DIRECTORY", str(thin)):
+            roster.store_entry(self.opts, declared, node, NODE)
+
+    def run(self, program, *arguments):
+        """Return the output, and whether sshd has let the user in."""
+        log = self.server.base / "log"
+        start = len(log.read_text())
+        result = subprocess.run(
+            [self.programs / program, f"--config-dir={self.base}", "--out=json", *arguments],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=masters.LIMIT_S,
+            check=False,
+        )
+        assert result.stdout, result.stderr
+        return result.stdout, "mk-salt" in log.read_text()[start:]
+
+    def orchestrate(self, sls):
+        mods = json.dumps([salt_ssh.ROSTER_SLS, *sls.split(",")])
+        output, has_login = self.run("salt-run", "state.orchestrate", mods)
+        result = json.loads(output)
+        orchestration_result.restore_ssh_output(result, Orchestrations(self.opts)._read_job_cache)
+        return result, has_login
+
+
+@pytest.fixture(scope="module", params=["current", "3002"])
+def master(request, server, tmp_path_factory):
+    base = tmp_path_factory.mktemp("m")
+    programs, python = Path(sys.executable).parent, os.readlink(server.base / "bin/python3")
+    if request.param == "3002":
+        programs = old_salt.find_programs()
+        python = programs / "python3.6"
+    link = server.base / "scratch/bin/python3"
+    link.parent.mkdir(exist_ok=True)
+    link.unlink(missing_ok=True)
+    link.symlink_to(python)
+    buses = masters.silent_bus(base / "s")
+    yield Master(base, programs, server)
+    for bus in buses:
+        bus.close()
+
+
+def build_jump(server):
+    jump = server.target().build_ssh_command()
+    return f'ProxyCommand="{" ".join(jump)} -W %h:%p 127.0.0.1"'
+
+
+def test_right_key_gets_states_under_sudo_through_a_jump_host(master, server):
+    master.configure(master.right_key, ssh_options=[build_jump(server)])
+
+    result, has_login = master.orchestrate("state")
+
+    assert (orchestration_result.find_problems(result), has_login) == ([], True)
+    assert '"stdout": "0"' in json.dumps(result)
+
+
+def test_wrong_key_is_reported(master):
+    master.configure(master.wrong_key)
+
+    result, has_login = master.orchestrate("state")
+
+    problems, hint = explain_failure(result, NODE, "1", TRAITS.failure_rules)
+    assert not has_login
+    assert "HAS CHANGED" in problems[0].text
+    assert "ssh-keygen" not in problems[0].text
+    assert [each.text for each in hint.commands] == [f"salt-run metalk8s_expand.check_ssh {NODE}"]
+
+
+def test_unknown_key_gets_no_login_from_any_kind_of_call(master, server):
+    options = ["StrictHostKeyChecking=no", build_jump(server)]
+    master.configure(known_hosts_file="/dev/null", ignore_host_keys=True, ssh_options=options)
+
+    result, has_login = master.orchestrate("raw,nested,function")
+
+    assert not has_login
+    states = {state.name: state for state in orchestration_result.parse_states(result)}
+    assert "Host key verification failed" in states["raw"].comment
+    assert (states["nested"].ok, states["function"].ok) == (False, False)
+
+
+def test_missing_roster_connects_to_nothing(master, server, tmp_path):
+    defaults = {"ssh_port": server.port, "ssh_user": "mk-salt", "ssh_priv": str(server.key)}
+    master.configure(master.wrong_key, roster_dirs=[str(tmp_path)], **defaults)
+
+    result, has_login = master.orchestrate("function")
+
+    assert salt_ssh.ROSTER in orchestration_result.find_problems(result)[0].text
+    assert not has_login
+
+
+def test_roster_of_metalk8s_is_unchanged_outside_a_run(master):
+    master.configure(master.wrong_key, ssh_passwd="")
+
+    output, has_login = master.run("salt-run", "state.orchestrate", "raw")
+
+    assert has_login, output
+    assert "uid=" in output
