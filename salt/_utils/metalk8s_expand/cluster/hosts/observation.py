@@ -37,8 +37,8 @@ class HostReport:
     salt_ssh_paths: tuple[str, ...] = ()
     # Descriptions of the data that a reset would leave in place.
     kept: tuple[str, ...] = ()
-    # The data directories that are links, whose targets a reset does not wipe.
-    kept_links: tuple[str, ...] = ()
+    # Descriptions of the links that a reset refuses, because their targets hold foreign files.
+    shared_links: tuple[str, ...] = ()
     # Its IP addresses. Empty if it could not list them.
     addresses: tuple[str, ...] = ()
     # The user that ran the inspection. Only root can see everything, and reset the host.

@@ -69,7 +69,7 @@ class _OptionalInspection(TypedDict, total=False):
     identity: str
     salt_ssh: list[str]
     kept: list[str]
-    kept_links: list[str]
+    shared_links: list[str]
 
 
 class InspectionResponse(_OptionalInspection):
@@ -183,7 +183,7 @@ def parse_host_report(response: InspectionResponse) -> HostReport:
         identity=response.get("identity", ""),
         salt_ssh_paths=tuple(response.get("salt_ssh", ())),
         kept=tuple(response.get("kept", ())),
-        kept_links=tuple(response.get("kept_links", ())),
+        shared_links=tuple(response.get("shared_links", ())),
         addresses=tuple(response.get("addresses", ())),
         uid=response.get("uid", 0),
         read_only_paths=tuple(response.get("read_only", ())),

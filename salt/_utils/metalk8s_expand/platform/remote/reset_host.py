@@ -11,9 +11,10 @@ Its only argument is a JSON request (see ``DEFAULT_REQUEST``) with one of four m
 * ``retire`` resets the host: it stops the cluster's services and deletes their files. A
   second call changes nothing.
 
-The script only deletes the paths in ``PATHS``. It never follows a symbolic link, and never enters
-another mount. It empties directories that a package owns, but keeps them: the packages stay
-installed, so the next deployment would not create them again.
+The script only deletes the paths in ``PATHS``, and never enters another mount. If such a path is a
+link to a directory, that directory is emptied; no other link is followed. It empties directories
+that a package owns, but keeps them: the packages stay installed, so the next deployment would not
+create them again.
 """
 
 import sys
@@ -25,6 +26,7 @@ if __name__ == "__main__":
 
 import contextlib
 import fcntl
+import fnmatch
 import glob
 import hashlib
 import ipaddress
@@ -33,6 +35,7 @@ import os
 import re
 import signal
 import stat
+import struct
 import subprocess
 import time
 
@@ -193,6 +196,26 @@ SHARED_DIRECTORIES = ("/var/lib/cni/networks", "/var/lib/cni/results", "/var/lib
 # These may be on disks of their own. If they are empty, they do not show that the host was a node.
 DATA_DIRECTORIES = ("/var/lib/etcd", "/var/lib/kubelet", "/var/lib/containerd")
 ETCD_DATA = "/var/lib/etcd"
+# Operators move these to other disks too.
+ETCD_SUBDIRECTORIES = (ETCD_DATA + "/member/wal", ETCD_DATA + "/member")
+# The names that the cluster puts into each directory. Nothing else shows that the target of a link
+# is ours alone, so a reset refuses one with any other entry.
+DIRECTORY_CONTENTS = {
+    ETCD_DATA: "member stale-*",
+    ETCD_DATA + "/member": "snap wal wal.tmp",
+    ETCD_DATA + "/member/wal": "*.wal *.wal.broken [01].tmp",
+    BACKUPS: "????????_??????.tar.gz",
+    "/var/lib/kubelet": "*_state .kubelet-keep checkpoints config.yaml device-plugins image_manager"
+    " instance-config.yaml kubeadm-flags.env pki plugins plugins_registry pod-resources pods",
+    "/var/lib/containerd": "io.containerd.* tmpmounts",
+    "/run/containerd": "containerd.sock* io.containerd.* runc s",
+    "/var/lib/image-cache": "control-plane* worker*",
+    "/var/cache/salt/minion": "*.p *_refresh accumulator extmods extrn_files file_backup"
+    " file_lists files proc roots",
+    "/var/lib/calico": "bird_ready endpoint-status mtu nodename",
+    MINION_KEYS: "minion.pem minion.pub minion_master.pub",
+    "/etc/kubernetes": "*.conf addons etcd kubelet.yaml manifests pki static-pods",
+}
 ETCD_CONFIG_DIRECTORY = "/etc/kubernetes/etcd"
 # The file in etcd's configuration directory that records the mount point of its data.
 MOUNT_RECORD_NAME = "data-mount"
@@ -244,6 +267,11 @@ EXIT_NOT_FOUND = 127
 TCP_LISTEN = "0A"
 OPEN_DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 MAX_OUTPUT_LENGTH = 200
+# One cause, such as a disk that has become read-only, can fail for every file.
+MAX_FAILURES = 20
+# The ioctl of lsattr, and the flags that keep even root from deleting a file.
+FS_IOC_GETFLAGS = 0x80086601
+FILE_FLAGS = {0x10: "immutable (chattr +i)", 0x20: "append-only (chattr +a)"}
 
 COMMAND_TIMEOUT_S = 20
 SERVICE_STOP_TIMEOUT_S = 60
@@ -372,6 +400,15 @@ class Host:
             return False
         return True
 
+    def record_file_error(self, path: str, error: OSError) -> None:
+        """Record a failure with the mount and the flags, which explain what the error does not."""
+        if len(self.failed) >= MAX_FAILURES:
+            return
+        parent = os.path.realpath(os.path.dirname(path))
+        facts = [describe_mount(self, path), *describe_flags(path), *describe_flags(parent)]
+        failure = f"{self.strip_root(path)}: {error.strerror}"
+        self.failed.append("; ".join(filter(None, [failure, *facts])))
+
     def list_objects(self, *arguments):
         """Run a program that lists network objects, and return its output or an empty string.
 
@@ -429,6 +466,35 @@ def unescape_mount_path(path):
     return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match.group(1), 8)), path)
 
 
+def describe_mount(host: Host, path: str) -> str:
+    resolved_path = os.path.realpath(path) + "/"
+    description = ""
+    # A later mount hides the earlier ones at and below its mount point.
+    for row in host.read("/proc/self/mountinfo").splitlines():
+        fields = row.split()
+        point = unescape_mount_path(fields[4])
+        if resolved_path.startswith(ensure_root(host, point).rstrip("/") + "/"):
+            # After a disk error, only the options of the file system itself say "ro".
+            options = f"{fields[-3]}, {fields[5]}, {fields[-1]}"
+            description = f"it is on the mount {point} ({options[:MAX_OUTPUT_LENGTH]})"
+    return description
+
+
+def describe_flags(path):
+    try:
+        # Opening a device can have side effects.
+        if not (os.path.isfile(path) or os.path.isdir(path)):
+            return []
+        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+        try:
+            [flags] = struct.unpack_from("I", fcntl.ioctl(descriptor, FS_IOC_GETFLAGS, bytes(8)))
+        finally:
+            os.close(descriptor)
+    except OSError:
+        return []
+    return [f"{path} is {name}" for flag, name in FILE_FLAGS.items() if flags & flag]
+
+
 def format_count(count, singular, plural=""):
     """Format a number with its noun: ``1 route``, ``2 routes``."""
     noun = singular if count == 1 else plural or singular + "s"
@@ -445,12 +511,13 @@ def truncate_output(output):
 
 def inspect_host(host):
     """Return the identity of this host, and which parts of a node are present on it."""
+    names = read_node_names(host)
     return {
         "uid": os.geteuid(),
         "addresses": [str(address) for address in read_addresses(host)],
         "read_only": [path for path in WRITTEN_DIRECTORIES if is_read_only(host, path)],
         "machine_id": host.read("/etc/machine-id"),
-        "names": read_node_names(host),
+        "names": names,
         "master_key": host.read(MASTER_KEY),
         "authority": host.exists(CA_KEY),
         "api_server": host.exists(API_SERVER_MANIFEST) or is_listening(host, API_SERVER_PORT),
@@ -461,9 +528,7 @@ def inspect_host(host):
         "identity": compute_identity(host),
         "salt_ssh": find_salt_ssh_directories(host),
         "kept": predict_kept_data(host),
-        "kept_links": [
-            path for path in expand_paths(host, include_ambiguous=True) if is_data_link(host, path)
-        ],
+        "shared_links": describe_shared_links(host, expand_paths(host, bool(names))),
     }
 
 
@@ -516,11 +581,7 @@ def read_server_addresses(host):
 
 def read_node_names(host):
     """Return the kubelet's node name and the minion ID, without duplicates."""
-    kubelet_flags = host.read(KUBELET_UNIT)
-    # Behind a link, the flags outlive a reset.
-    is_linked = os.path.islink(host.add_root(os.path.dirname(KUBELET_FLAGS)))
-    if not is_linked or host.exists(KUBELET_KUBECONFIG):
-        kubelet_flags += "\n" + host.read(KUBELET_FLAGS)
+    kubelet_flags = host.read(KUBELET_UNIT) + "\n" + host.read(KUBELET_FLAGS)
     names = set(re.findall(r"--hostname-override[= ]([^\s\"'\\]+)", kubelet_flags))
 
     minion_id = read_minion_option(host, "id") or host.read(MINION_ID)
@@ -535,9 +596,12 @@ def find_cluster_paths(host):
     These are the entries of ``PATHS`` that are not empty, except those that any host may have.
     """
     mounts = read_mount_points(host)
-    paths = expand_paths(host, include_ambiguous=False)
-    existing = [path for path in paths if host.exists(path) and not is_data_link(host, path)]
-    return [path for path in existing if has_content(host, resolve_parent(host, path), mounts)]
+    found = []
+    for path in expand_paths(host, include_ambiguous=False):
+        location, kept = locate(host, path, mounts)
+        if os.path.lexists(location) and has_content(host, location, kept):
+            found.append(path)
+    return found
 
 
 def expand_paths(host, include_ambiguous: bool):
@@ -545,7 +609,7 @@ def expand_paths(host, include_ambiguous: bool):
 
     ``include_ambiguous`` includes the paths that a host may have without ever having been a node.
     """
-    paths = []
+    paths = [path for path in ETCD_SUBDIRECTORIES if is_directory_link(host, path)]
     for path in PATHS:
         if path in AMBIGUOUS_PATHS and not include_ambiguous:
             continue
@@ -596,39 +660,56 @@ def has_content(host, path, mounts):
     return any(entry not in mounts and has_content(host, entry, mounts) for entry in entries)
 
 
-def is_data_link(host, path):
-    """Return whether a data directory, such as /var/lib/etcd, is a symlink.
-
-    An operator creates such a link to keep the data on a separate disk, so a reset leaves it alone.
-    """
+def is_directory_link(host, path):
+    """Return whether an operator has moved a directory elsewhere. That disk may be unmounted."""
     full_path = host.add_root(path)
-    is_data = path.startswith(("/var/lib/", "/var/cache/"))
-    return is_data and os.path.islink(full_path) and not os.path.isfile(full_path)
+    # Any user can create a link with the name of salt-ssh's directory.
+    if not os.path.islink(full_path) or fnmatch.fnmatchcase(path, SALT_SSH_DIRECTORIES):
+        return False
+    return os.path.isdir(full_path) or path in DIRECTORY_CONTENTS
 
 
-def describe_link_target(host, path, mounts):
-    """Return a list with a message if a path is a symlink to data, which a reset keeps."""
-    if not os.path.islink(host.add_root(path)):
-        return []
+def locate(host, path, mounts):
+    """Return where the content of a path really is, and the mount points to wipe it with.
+
+    The target of a link counts as a mount point: it is emptied, and kept for the next deployment.
+    """
+    if not is_directory_link(host, path):
+        return resolve_parent(host, path), mounts
     target = os.path.realpath(host.add_root(path))
-    is_empty = not os.path.exists(target) or is_empty_directory(target)
-    if is_empty or not has_content(host, target, mounts):
-        return []
-    message = f"{target}, the target of the link {path}"
-    if is_data_link(host, path):
-        message += ". The link stays too, so empty that directory before you add the host again"
-    return [message]
+    return target, mounts | {target}
+
+
+def describe_shared_links(host, paths):
+    """Describe each of these paths that is a link to a directory with files of someone else."""
+    descriptions = []
+    for path in paths:
+        if not is_directory_link(host, path):
+            continue
+        target = os.path.realpath(host.add_root(path))
+        try:
+            names = set(os.listdir(target)) - {LOST_AND_FOUND}
+        except FileNotFoundError:
+            continue
+        except OSError as error:
+            descriptions.append(f"{path} is a link to {target}: {error.strerror}")
+            continue
+        for pattern in DIRECTORY_CONTENTS.get(path, "").split():
+            names.difference_update(fnmatch.filter(names, pattern))
+        if names:
+            listed = ", ".join(sorted(names))[:MAX_OUTPUT_LENGTH]
+            descriptions.append(f"{path} is a link to {target}, which also holds {listed}")
+    return descriptions
 
 
 def predict_kept_data(host):
-    """Describe the link targets and the mounts that a reset would leave in place."""
+    """Describe the mounts that a reset would leave in place."""
     mounts = read_mount_points(host)
     pod_parents = resolve_pod_mount_parents(host)
     other_mounts = sorted(point for point in mounts if not point.startswith(pod_parents))
     kept = []
     for path in expand_paths(host, include_ambiguous=True):
-        kept += describe_link_target(host, path, mounts)
-        prefix = resolve_parent(host, path) + "/"
+        prefix = locate(host, path, mounts)[0] + "/"
         kept += [f"the mount {point}" for point in other_mounts if point.startswith(prefix)]
     return kept
 
@@ -732,9 +813,9 @@ def validate_request(host):
     """Raise RequestRejectedError unless the Salt master's request may change this host.
 
     The request is rejected if the host has the CA's private key, if it is a different node or
-    belongs to another cluster, or if a command that started later on the master has already changed
-    it. To detect that last case, the sequence number of an accepted request is stored on the host;
-    see ``advance_epoch``.
+    belongs to another cluster, if a reset would delete foreign files behind a link, or if a command
+    that started later on the master has already changed it. To detect that last case, the sequence
+    number of an accepted request is stored on the host; see ``advance_epoch``.
     """
     node = host.request["node"]
     if host.exists(CA_KEY):
@@ -764,6 +845,9 @@ def validate_request(host):
             raise RequestRejectedError(
                 f"this host does not report the name {node}, but it holds {cluster_paths[0]}"
             )
+    shared_links = describe_shared_links(host, expand_paths(host, bool(names)))
+    if shared_links:
+        raise RequestRejectedError("; ".join(shared_links))
     advance_epoch(host)
 
 
@@ -1452,7 +1536,7 @@ def replace_lines(host, path, lines):
             os.fsync(descriptor)
         os.replace(temporary, target)
     except OSError as error:
-        host.failed.append(f"{path}: {error.strerror}")
+        host.record_file_error(target, error)
         return False
     return True
 
@@ -1490,27 +1574,30 @@ def is_needed_for_retry(host, path):
         os.path.dirname(FLANNEL_SUBNET_FILE),
     ):
         return True
-    # Volumes may still be mounted below a link's target, so do not advise emptying it yet.
-    return is_data_link(host, path)
+    # Without such a link, a retry would not find its target.
+    return any(
+        link.startswith(path + "/") and is_directory_link(host, link)
+        for link in ETCD_SUBDIRECTORIES
+    )
 
 
 def delete_path(host, path):
     """Remove a path and everything below it, without entering mounts below it.
 
-    If the path is a mount point or a package's directory, it is emptied but kept.
+    A mount point, a package's directory and the target of a link are emptied but kept.
     """
-    full_path = host.add_root(path)
+    resolved_path, mounts = locate(host, path, read_mount_points(host))
     try:
-        mode = os.lstat(full_path).st_mode
+        mode = os.lstat(resolved_path).st_mode
     except (FileNotFoundError, NotADirectoryError):
         return
     except OSError as error:
-        host.failed.append(f"{path}: {error.strerror}")
+        host.record_file_error(resolved_path, error)
         return
-    mounts = read_mount_points(host)
-    resolved_path = resolve_parent(host, path)
-    host.left += describe_link_target(host, path, mounts)
-    if is_data_link(host, path):
+    # Stopping the cluster may have taken minutes since the request was validated.
+    shared_links = describe_shared_links(host, [path])
+    if shared_links:
+        host.failed += shared_links
         return
 
     remover = FileRemover(host, mounts)
@@ -1534,11 +1621,9 @@ class FileRemover:
     def remove_directory(self, path):
         """Empty a directory, and remove it unless it is a mount point or a package owns it."""
         try:
-            descriptor = os.open(path, OPEN_DIRECTORY_FLAGS)
+            self._empty_and_close(os.open(path, OPEN_DIRECTORY_FLAGS), path)
         except OSError as error:
-            self._host.failed.append(f"{path}: {error.strerror}")
-        else:
-            self._empty_and_close(descriptor, path)
+            self._host.record_file_error(path, error)
         if path not in self._mounts and self._can_remove_directory(path):
             self.remove_entry(path, os.rmdir)
 
@@ -1559,7 +1644,7 @@ class FileRemover:
         except FileNotFoundError:
             return
         except OSError as error:
-            self._host.failed.append(f"{path}: {error.strerror}")
+            self._host.record_file_error(path, error)
         else:
             self.has_removed = True
 
@@ -1571,7 +1656,11 @@ class FileRemover:
         try:
             device = os.fstat(descriptor).st_dev
             for name in sorted(os.listdir(descriptor)):
-                self._remove_child(descriptor, device, os.path.join(directory, name))
+                path = os.path.join(directory, name)
+                try:
+                    self._remove_child(descriptor, device, path)
+                except OSError as error:
+                    self._host.record_file_error(path, error)
         finally:
             os.close(descriptor)
 
@@ -1660,8 +1749,10 @@ def handle_request(host):
     if mode == "look":
         return inspect_host(host)
     rejection = ""
-    lock_fd = os.open(host.add_root(LOCK_FILE), os.O_RDWR | os.O_CREAT, 0o600)
+    cleanup = contextlib.ExitStack()
     try:
+        lock_fd = os.open(host.add_root(LOCK_FILE), os.O_RDWR | os.O_CREAT, 0o600)
+        cleanup.callback(os.close, lock_fd)
         if not host.wait_until(lambda: try_lock(lock_fd), host.request["seconds"] / 2.0):
             raise RequestRejectedError("an earlier command is still running on this host")
         if mode != "withdraw":
@@ -1673,8 +1764,12 @@ def handle_request(host):
             ACTIONS[mode](host)
     except RequestRejectedError as error:
         rejection = str(error)
+    except OSError as error:
+        if not error.filename:
+            raise
+        host.record_file_error(error.filename, error)
     finally:
-        os.close(lock_fd)
+        cleanup.close()
     return {
         "changes": host.changes,
         "left": host.left,

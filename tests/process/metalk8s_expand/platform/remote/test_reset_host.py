@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -70,7 +71,7 @@ def test_blank_host_keeps_its_new_disk(blank: HostFiles, disk: str) -> None:
     }
     blank.write({f"{disk}/member": "data"})
     response = by_command_line(blank)
-    assert (response["changes"], bool(response["refused"])) == ([], disk == "/var/lib/etcd")
+    assert (response["changes"], bool(response["refused"])) == ([], True)
     assert blank.at("/var/lib/etcd/member").exists()
 
 
@@ -81,7 +82,7 @@ def test_volume_below_a_link_that_stays_mounted_is_a_failure(node: HostFiles) ->
     for _ in range(2):
         response = by_command_line(node)
         assert "/data/pods/uid/volumes is still mounted" in response["failed"][0]
-        assert response["left"] == [], "who deletes the target deletes the data of the volume"
+        assert node.at("/data/pods/uid/volumes/x").exists()
 
 
 def test_failed_units_of_others_stay_failed(node: HostFiles) -> None:
@@ -213,15 +214,32 @@ def test_real_mounts_are_never_entered(node: HostFiles) -> None:
     }
 
 
-def test_linked_data_is_predicted_and_leaves_a_blank_host(blank: HostFiles) -> None:
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can set the flag")
+@pytest.mark.parametrize(
+    "path",
+    ["/var/lib/etcd/member", "/var/lib/etcd/member/wal/0.wal", "/etc/kubernetes/manifests"],
+)
+def test_failed_file_operation_shows_mount_and_flags(node: HostFiles, path: str) -> None:
+    node.mount("/")
+    subprocess.run(["chattr", "+i", node.at(path)], check=True)
+    try:
+        failure = by_command_line(node)["failed"][0]
+    finally:
+        subprocess.run(["chattr", "-i", node.at(path)], check=True)
+
+    assert f"{path} is immutable" in failure
+    assert "ext4, rw,noatime" in failure
+    assert by_command_line(node)["failed"] == []
+
+
+def test_linked_data_leaves_a_blank_host(blank: HostFiles) -> None:
     blank.write(ROCKY)
     blank.at("/var/lib/kubelet").rename(blank.at("/data"))
     blank.at("/var/lib/kubelet").symlink_to(blank.at("/data"))
     blank.at("/var/lib/etcd").symlink_to(blank.at("/unmounted/etcd"))
-    [kept] = blank.run_script(mode="look")["kept"]
 
-    assert by_command_line(blank)["left"] == [kept]
+    assert by_command_line(blank)["left"] == []
 
-    assert {"/var/lib/kubelet", "/var/lib/etcd", "/data/config.yaml"} <= blank.files()
+    assert {"/var/lib/kubelet", "/var/lib/etcd"} <= blank.files()
     after = blank.run_script(mode="look")
     assert (after["names"], after["traces"]) == ([], [])

@@ -136,22 +136,67 @@ def test_identity_files_are_wiped_last() -> None:
     assert set(reset_host.IDENTITY_FILES) < set(reset_host.PATHS)
 
 
-def test_data_link_and_the_targets_of_all_links_are_kept(node: HostFiles) -> None:
-    node.write({"/data/etcd/member/wal": "kept", "/data/x": "kept"})
-    link = node.at("/etc/kubernetes/link")
-    link.symlink_to(node.at("/data"))
-    directory = node.at("/var/lib/etcd")
-    directory.rename(node.at("/var/lib/was"))
-    directory.symlink_to(node.at("/data/etcd"))
+def move_behind_link(node: HostFiles, path: str) -> None:
+    node.at(path).rename(node.at("/data"))
+    node.at(path).symlink_to(node.at("/data"))
+
+
+LINKED = [
+    "/var/lib/etcd",
+    "/var/lib/etcd/member",
+    "/var/lib/etcd/member/wal",
+    "/var/lib/kubelet",
+    "/var/lib/metalk8s/backups",
+    "/etc/kubernetes",
+]
+BACKUP = {"/var/lib/metalk8s/backups/20261123_100000.tar.gz": "secret"}
+
+
+@pytest.mark.parametrize("path", LINKED)
+def test_target_of_a_linked_directory_is_emptied(node: HostFiles, path: str) -> None:
+    node.write(BACKUP)
+    move_behind_link(node, path)
+
     response = node.run_script()
-    assert node.files() - KEPT == {
-        "/data/etcd/member/wal",
-        "/data/x",
-        "/var/lib/etcd",
-        "/var/lib/was/member/wal/0.wal",
-    }
-    assert len(response["left"]) == 1
-    assert "/data/etcd, the target of the link /var/lib/etcd" in response["left"][0]
+
+    assert (response["refused"], response["failed"], response["left"]) == ("", [], [])
+    assert list(node.at("/data").iterdir()) == []
+    assert node.files() - KEPT == (set() if "member" in path else {path})
+    assert node.run_script(mode="look")["traces"] == []
+    assert node.run_script()["changes"] == []
+
+
+@pytest.mark.parametrize("mode", ["withdraw", "retire"])
+@pytest.mark.parametrize("path", [*LINKED, "/var/lib/calico"])
+def test_link_to_a_shared_directory_is_refused(node: HostFiles, path: str, mode: str) -> None:
+    node.write({**BACKUP, f"{path}/database.tar.gz": "theirs"})
+    move_behind_link(node, path)
+    before = node.files()
+
+    response = node.run_script(mode=mode, epoch=1)
+
+    assert [response["refused"]] == node.run_script(mode="look")["shared_links"]
+    assert (response["changes"], node.files()) == ([], before)
+
+
+def test_file_that_arrives_behind_a_link_during_the_reset_stays(node: HostFiles) -> None:
+    move_behind_link(node, "/var/lib/etcd/member")
+
+    with mock.patch.object(reset_host, "remove_grains", lambda _: node.write({"/data/x": ""})):
+        response = node.run_script()
+
+    assert len(response["failed"]) == 1
+    assert {"/data/x", "/var/lib/etcd/member"} <= node.files()
+
+
+@pytest.mark.parametrize("link", ["/etc/kubernetes/link", "/var/tmp/.user_1a2b3c_salt"])
+def test_other_links_are_not_followed(node: HostFiles, link: str) -> None:
+    node.write({"/data/member": "kept"})
+    node.at("/var/tmp").mkdir()
+    node.at(link).symlink_to(node.at("/data"))
+
+    assert node.run_script()["failed"] == []
+    assert node.files() - KEPT == {"/data/member"}
 
 
 def test_listed_mount_point_is_emptied_and_kept(node: HostFiles) -> None:
