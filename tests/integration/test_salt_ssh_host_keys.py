@@ -13,13 +13,12 @@ import pytest
 import salt.config
 
 from metalk8s_expand.cluster.config import settings
-from metalk8s_expand.cluster.hosts import roster
-from metalk8s_expand.deployments.metalk8s.installer import TRAITS
-from metalk8s_expand.operations.expansion.deploy.failure_hints import explain_failure
+from metalk8s_expand.cluster.hosts import roster, unverified_hosts
 from metalk8s_expand.platform.salt import salt_ssh
 from metalk8s_expand.platform.salt.states import orchestration_result
 from metalk8s_expand.platform.salt.states.orchestrations import Orchestrations
-from tests import masters, old_salt
+from metalk8s_expand.platform.ssh.client import SshClient
+from tests import extension, masters, old_salt
 from tests.integration.sshd import Server, keygen
 
 pytestmark = pytest.mark.slow
@@ -38,6 +37,19 @@ TREE = {
     "raw: {test.show_notification: [text: {{ result | json | json }}]}",
 }
 
+JOB = f"""
+import json, sys, time
+sys.path.insert(0, {str(extension.LIBRARY)!r})
+import salt.config
+from metalk8s_expand.platform.salt.states.orchestrations import Orchestrations
+jobs = Orchestrations(salt.config.master_config(sys.argv[1]))
+job = jobs.generate_job_id()
+jobs.start(job, "state", "base", {{}})
+while jobs.result(job) is None and not jobs.is_dead(job):
+    time.sleep(0.3)
+print(json.dumps(jobs.result(job)))
+"""
+
 
 @pytest.fixture(scope="module")
 def server():
@@ -52,6 +64,7 @@ def server():
 class Master:
     def __init__(self, base, programs, server):
         self.base, self.programs, self.server = base, programs, server
+        self.thin = server.base / "scratch" / base.name
         self.right_key = Path(f"{server.host_key}.pub").read_text()
         self.wrong_key = Path(f"{keygen(base / 'other')}.pub").read_text()
         # The entry of MetalK8s's own roster.
@@ -59,10 +72,8 @@ class Master:
         entry["priv"] = str(server.key)
         files = {
             **{f"tree/{name}.sls": text for name, text in TREE.items()},
-            f"tree/{salt_ssh.ROSTER_SLS}.sls": salt_ssh.ROSTER_SOURCE,
             "rosters/kubernetes.py": f"def targets(tgt, tgt_type): return {{tgt: {entry}}}",
             "roster": "{}",
-            "ssh-preflight.sh": "#!/bin/sh\n",
         }
         for name, text in files.items():
             (base / name).parent.mkdir(exist_ok=True)
@@ -91,8 +102,8 @@ class Master:
         declared = settings.parse({"nodes": {"w-1": entry}})
         node = declared.node("w-1")
         node = replace(node, ssh=replace(node.ssh, host="127.0.0.1", key_path=str(self.server.key)))
-        thin = self.server.base / "scratch" / self.base.name
-        with mock.patch.object(roster, "THIN_DIRECTORY", str(thin)):
+        self.node = node
+        with mock.patch.object(roster, "THIN_DIRECTORY", str(self.thin)):
             roster.store_entry(self.opts, declared, node, NODE)
 
     def run(self, program, *arguments):
@@ -111,6 +122,7 @@ class Master:
         return result.stdout, "mk-salt" in log.read_text()[start:]
 
     def orchestrate(self, sls):
+        (self.base / f"tree/{salt_ssh.ROSTER_SLS}.sls").write_text(salt_ssh.ROSTER_SOURCE)
         mods = json.dumps([salt_ssh.ROSTER_SLS, *sls.split(",")])
         output, has_login = self.run("salt-run", "state.orchestrate", mods)
         result = json.loads(output)
@@ -130,6 +142,8 @@ def master(request, server, tmp_path_factory):
     link.unlink(missing_ok=True)
     link.symlink_to(python)
     buses = masters.silent_bus(base / "s")
+    if request.param != "3002":
+        (base / "ssh-preflight.sh").write_text("#!/bin/sh\n")
     yield Master(base, programs, server)
     for bus in buses:
         bus.close()
@@ -154,11 +168,41 @@ def test_wrong_key_is_reported(master):
 
     result, has_login = master.orchestrate("state")
 
-    problems, hint = explain_failure(result, NODE, "1", TRAITS.failure_rules)
+    problems = orchestration_result.find_problems(result)
     assert not has_login
     assert "HAS CHANGED" in problems[0].text
     assert "ssh-keygen" not in problems[0].text
-    assert [each.text for each in hint.commands] == [f"salt-run metalk8s_expand.check_ssh {NODE}"]
+
+
+def test_key_that_changes_during_a_state_is_reported(master, server, tmp_path):
+    # Once salt-ssh has unpacked Salt, the next connection finds another key in known_hosts.
+    known_hosts, proxy = tmp_path / "known_hosts", tmp_path / "proxy"
+    known_hosts.write_text(f"* {master.right_key}")
+    proxy.write_text(
+        f"test ! -e {master.thin}/salt-call || echo '* {master.wrong_key}' >{known_hosts}\n"
+        f"exec {' '.join(server.target().build_ssh_command())} -W $1 127.0.0.1"
+    )
+    options = [f'ProxyCommand="sh {proxy} %h:%p"', "UpdateHostKeys=no"]
+    master.configure(known_hosts_file=str(known_hosts), ssh_options=options)
+    shutil.rmtree(master.thin, ignore_errors=True)
+
+    result, _ = master.orchestrate("state")
+
+    assert orchestration_result.find_problems(result)
+    cluster = mock.Mock(opts=master.opts, ssh=SshClient)
+    error = unverified_hosts.find_rejected_key(cluster, settings.Settings(), master.node)
+    assert error.cause == "host-key-changed"
+
+
+@pytest.mark.parametrize("master", ["current"], indirect=True)
+def test_job_of_a_run_needs_no_adjustments_to_reject_a_key(master):
+    master.configure(master.wrong_key)
+    (master.base / f"tree/{salt_ssh.ROSTER_SLS}.sls").unlink(missing_ok=True)
+
+    command = [sys.executable, "-c", JOB, master.base / "master"]
+    output = subprocess.check_output(command, timeout=masters.LIMIT_S)
+
+    assert "HAS CHANGED" in orchestration_result.find_problems(json.loads(output))[0].text
 
 
 def test_unknown_key_gets_no_login_from_any_kind_of_call(master, server):

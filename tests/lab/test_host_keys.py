@@ -42,6 +42,4 @@ def test_host_whose_key_changes_after_the_preflight_gets_no_login(adjusts):
     on(NODE, "test", "-e", "/run/key-changed")
     on(NODE, "test", "!", "-e", "/run/logged-in")
     error = read_deployment(report, NODE)["error"]
-    assert "HAS CHANGED" in error["problems"][0]
-    assert f"check_ssh {NODE}" in error["hint"]
-    assert runner("check_ssh", NODE)[1]["unreachable"][NODE]["cause"] == "host-key-changed"
+    assert (error["code"], error["cause"]) == ("orchestration-failed", "host-key-changed"), error

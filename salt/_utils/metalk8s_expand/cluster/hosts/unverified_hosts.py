@@ -1,4 +1,4 @@
-"""Find the hosts whose SSH key is neither declared nor known."""
+"""Find the hosts whose SSH key is neither declared nor known, or is not the expected one."""
 
 from __future__ import annotations
 
@@ -6,9 +6,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from metalk8s_expand.cluster.config.settings import HOST_KEYS_ACCEPT_NEW, Settings
+from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.console.names import MAX_FIRST_NAMES, format_names
+from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.problems import Problem, to_problem
 
@@ -61,6 +63,22 @@ def predict_rejections(
         _advise_declaring(names) if is_declared else UNDECLARED_ADVICE,
     )
     return [Problem("host-key-unknown", message)]
+
+
+def find_rejected_key(
+    cluster: ClusterContext, settings: Settings, node: NodeSpec
+) -> UnreachableError | None:
+    """Ask OpenSSH again, because salt-ssh drops its error if that comes in the middle of a state.
+
+    An unknown key does not count: the node's minion may have made SSH unnecessary.
+    """
+    [target] = roster.build_ssh_targets([node], roster.build_settings(cluster.opts, settings))
+    try:
+        cluster.ssh().run(target, ["true"])
+    except UnreachableError as error:
+        if error.cause in ("host-key-changed", "host-key-revoked"):
+            return error
+    return None
 
 
 def _advise_declaring(names: Sequence[str]) -> Hint:

@@ -22,7 +22,7 @@ from metalk8s_expand.deployments.metalk8s import (
 )
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection, stale_etcd
 from metalk8s_expand.deployments.metalk8s.releases import IN_PROGRESS_ANNOTATION, NETWORK_MONITOR
-from metalk8s_expand.platform.hints import RUNNER_PREFIX, Command
+from metalk8s_expand.platform.hints import Command
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem
@@ -41,12 +41,6 @@ _REPOSITORY_COMMAND = Command(
 # Jinja's error when a state takes the first address of a Service that has none.
 _NO_ENDPOINT_PATTERN = "list object has no element 0"
 _FAILURE_RULES = (
-    FailureRule(
-        r"Host key verification failed",
-        "SSH has rejected a host key on the way to {host}, and did not log in; to compare the keys,"
-        " run on the Salt master",
-        Command(RUNNER_PREFIX + "check_ssh {host}"),
-    ),
     FailureRule(
         _NO_ENDPOINT_PATTERN,
         "MetalK8s's states fail like this while the salt-master or the repositories Pod is not"
