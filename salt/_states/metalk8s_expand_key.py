@@ -7,7 +7,6 @@ from metalk8s_expand.cluster.hosts import minion_key, roster
 from metalk8s_expand.commands.boundary import state_boundary
 from metalk8s_expand.loader import detect_mixed_installation
 from metalk8s_expand.platform.clock import Clock
-from metalk8s_expand.platform.ssh.target import Target
 
 __virtualname__ = "metalk8s_expand_key"
 
@@ -34,5 +33,5 @@ def accepted(name, timeout=60):
     keys = cluster.keys()
     if __opts__["test"]:
         return minion_key.predict_change(keys, name)
-    target = Target.from_roster(name, roster.resolve_entries(__opts__, name)[name])
+    target = roster.resolve_targets(__opts__, name)[name]
     return minion_key.accept(keys, cluster.minions(), cluster.ssh(), target, timeout, Clock())

@@ -7,7 +7,6 @@ from metalk8s_expand.commands.boundary import state_boundary
 from metalk8s_expand.deployments.standalone import minion_install
 from metalk8s_expand.loader import detect_mixed_installation
 from metalk8s_expand.platform.clock import Clock
-from metalk8s_expand.platform.ssh.target import Target
 
 __virtualname__ = "metalk8s_expand_minion"
 
@@ -40,6 +39,6 @@ def running(name, archive, configuration, unit, saltenv):
     """
     if __opts__["test"]:
         return "the minion would be installed or updated, and its key accepted"
-    target = Target.from_roster(name, roster.resolve_entries(__opts__, name)[name])
+    target = roster.resolve_targets(__opts__, name)[name]
     request = minion_install.build_request(__opts__, saltenv, archive, configuration, unit)
     return minion_install.ensure_minion_running(__opts__, target, request, Clock())

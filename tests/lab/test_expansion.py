@@ -42,7 +42,6 @@ DECLARED = ["cp-1", "cp-2", "infra-1", "worker-1"]
 RUNNER = "metalk8s_expand.expand worker-1.*MainProcess"
 # The process of a state job that waits.
 SLEEPS = ("pgrep", "--full", "--exact", "sleep 60")
-VERIFYING = "/etc/salt/master.d/zzz-verifying.conf"
 ROLES = {
     "cp-1": {"master", "etcd"},
     "cp-2": {"master", "etcd"},
@@ -158,9 +157,7 @@ def test_declared_host_key_replaces_known_hosts(pillar: str) -> None:
             exit_code, result, _ = runner("check_ssh", "worker-1")
             assert exit_code == code, result
         assert result["unreachable"]["worker-1"]["cause"] == "host-key-changed"
-        # MetalK8s sets no_host_keys, and salt-ssh then verifies nothing.
         ping = ("salt-ssh", "--roster", "metalk8s_expand", "worker-1", "test.ping")
-        on("bootstrap", "tee", VERIFYING, stdin="no_host_keys: false\n")
         assert on("bootstrap", *ping, check=False).returncode != 0
         declare(pillar)
         assert (
@@ -168,7 +165,6 @@ def test_declared_host_key_replaces_known_hosts(pillar: str) -> None:
             == "host-key-unknown"
         )
     finally:
-        on("bootstrap", "rm", "-f", VERIFYING)
         on("bootstrap", "tee", "/etc/metalk8s/pki/known_hosts", stdin=known_hosts)
 
 

@@ -53,7 +53,7 @@ def test_machine_that_only_has_the_name_is_not_wiped() -> None:
 
 
 @pytest.mark.usefixtures("spare")
-def test_link_to_a_data_disk_is_announced_and_kept() -> None:
+def test_link_to_a_data_disk_is_kept_and_its_target_emptied() -> None:
     configure_minion()
     on(SPARE, "tee", MASTER_KEY, stdin=on("worker-1", "cat", MASTER_KEY).stdout)
     script = """
@@ -64,8 +64,7 @@ def test_link_to_a_data_disk_is_announced_and_kept() -> None:
     """
     on(SPARE, "sh", "-ec", script)
 
-    plan = succeeded("remove_node", SPARE)["plan"]
+    succeeded("remove_node", SPARE)
 
-    assert "host-data-kept" in [warning["code"] for warning in plan["warning_details"]]
-    on(SPARE, "test", "-d", "/var/lib/etcd/member")
+    assert on(SPARE, "ls", "-A", "/var/lib/etcd/").stdout == ""
     on(SPARE, "test", "!", "-e", "/etc/salt/minion")

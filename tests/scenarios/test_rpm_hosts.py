@@ -25,12 +25,21 @@ def test_deployment_uses_a_thin_directory_outside_var_tmp(cluster):
     cluster.expand("w-9")
 
     [job] = cluster.deployments_of("w-9")
-    assert job.options[OVERRIDES_KEY]["Set grains ssh"] == {
-        "roster": "metalk8s_expand_preparing",
-        "failhard": True,
-    }
+    assert job.options[OVERRIDES_KEY]["Set grains ssh"] == {"failhard": True}
     entry = Path(cluster.opts["cachedir"], "metalk8s_expand/roster/w-9.json").read_text()
     assert json.loads(entry)["thin_dir"].startswith("/opt/")
+
+
+@pytest.mark.parametrize("cause", ["host-key-changed", "host-key-unknown", "time-out"])
+def test_changed_host_key_explains_a_failed_deployment(cluster, cause):
+    cluster.pillar["adjust_deployment"] = False
+    cluster.declare("w-9", fails_early="it returned nothing")
+    cluster.after(0.1, lambda: setattr(cluster.machine("w-9"), "ssh_failure", cause))
+
+    error = read_deployment(cluster.expand("w-9"), "w-9")["error"]
+
+    assert error["code"] == "orchestration-failed"
+    assert error["cause"] == (cause if cause == "host-key-changed" else None)
 
 
 @pytest.mark.parametrize("is_registered", [False, True])

@@ -57,7 +57,6 @@ class Machine:
     proxy: list[str] = field(default_factory=list)
     proxy_names: list[str] = field(default_factory=list)
     # Whether /var/lib/kubelet is a link, whose target survives a reset.
-    has_linked_data: bool = False
     lacks_systemd: bool = False
     # The facts that the preflight does not get in time, as if a mount hung.
     unknown_facts: tuple[str, ...] = ()
@@ -156,7 +155,6 @@ class Machine:
             files.append("/etc/salt/pki/minion/minion.pem")
         if KUBELET in self.installed:
             files.append("/etc/kubernetes/kubelet.conf")
-        if KUBELET in self.installed or self.has_linked_data:
             files.append("/var/lib/kubelet/pki")
         if self.member_id:
             files += ["/var/lib/etcd/member", "/var/lib/etcd/member/wal"]
@@ -165,7 +163,6 @@ class Machine:
     def inspect(self):
         """Return what reset_host.py finds."""
         paths = {KUBELET: "/etc/kubernetes", MINION: "/etc/salt/pki"}
-        link = "/data, the target of the link /var/lib/kubelet"
         return {
             "machine_id": self.machine_id,
             "addresses": [self.address],
@@ -179,8 +176,7 @@ class Machine:
             "servers": [],
             "identity": "hash",
             "salt_ssh": [],
-            "kept": [link] if self.has_linked_data else [],
-            "kept_links": ["/var/lib/kubelet"] if self.has_linked_data else [],
+            "kept": [],
             **self.facts,
         }
 

@@ -75,8 +75,8 @@ class Adjustments:
     registration: tuple[str, ...] = ()
     # The timeout in seconds for each state that would give up on a slow job too early, by ID.
     timeouts: Mapping[str, int] = field(default_factory=dict)
-    # The roster for each state that uses salt-ssh, by ID.
-    rosters: Mapping[str, str] = field(default_factory=dict)
+    # IDs of the states that use salt-ssh.
+    over_ssh: tuple[str, ...] = ()
     # None if the host cannot be prepared ahead of its deployment.
     preparation: PreparationStates | None = None
     # Whether the saltenv has its own SLS for the prepare step, which works for any registered node.
@@ -102,9 +102,9 @@ class Adjustments:
             overrides = {key: dict(value) for key, value in self.preparation.overrides.items()}
         for state_id, timeout in self.timeouts.items():
             overrides.setdefault(state_id, {})["timeout"] = timeout
-        for state_id, roster in self.rosters.items():
+        for state_id in self.over_ssh:
             # After a failure, the later states would wait minutes for a minion that is not there.
-            overrides.setdefault(state_id, {}).update(roster=roster, failhard=True)
+            overrides.setdefault(state_id, {})["failhard"] = True
         return overrides
 
     def as_dict(self) -> AdjustmentsData:

@@ -96,7 +96,6 @@ def collect_cluster_facts(
         master_key=read_master_fingerprint(cluster.opts),
         master_python=get_python_version(),
         compiled_files=list_compiled_files(str(cluster.opts.get("thin_extra_mods") or "")),
-        adjusts_deployment=settings.adjust_deployment,
         pre_flight=roster.locate_pre_flight_script(cluster.opts),
         version=config.single(cluster_values.VERSION),
         pod_cidr=settings.pod_cidr or config.single(cluster_values.POD) or None,

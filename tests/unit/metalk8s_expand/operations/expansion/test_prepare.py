@@ -104,9 +104,6 @@ def test_preparation_has_only_the_states_of_the_host(site):
 
     arguments = [item for state in states.values() for items in state.values() for item in items]
     assert {item["tgt"] for item in arguments if "tgt" in item} == {"w-1"}
-    assert {item["roster"] for item in arguments if "roster" in item} == {
-        "metalk8s_expand_preparing"
-    }
     assert {"Check node", SSH_STATE, "Reconfigure salt-minion"} < states.keys()
     assert not {"Accept key", "Cordon the node", "Run the highstate"} & states.keys()
 

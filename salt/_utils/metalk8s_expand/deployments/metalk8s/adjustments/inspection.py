@@ -125,7 +125,7 @@ def plan_adjustments(
                 etcd_join=etcd_join,
                 registration=_insert_name(inspection.registration, node),
                 timeouts=dict.fromkeys(short_timeouts, host_states.JOB_TIMEOUT_S),
-                rosters=dict.fromkeys(_insert_name(inspection.over_ssh, node), host_states.ROSTER),
+                over_ssh=_insert_name(inspection.over_ssh, node),
                 preparation=preparation,
                 inspection_error=inspection.reason if inspection.has_failed else "",
             )

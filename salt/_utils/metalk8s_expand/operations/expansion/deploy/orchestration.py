@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 
-from metalk8s_expand.cluster.hosts import prepared_hosts
+from metalk8s_expand.cluster.hosts import prepared_hosts, unverified_hosts
 from metalk8s_expand.cluster.nodes import health, termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import mark_stale
@@ -151,6 +151,10 @@ def _run_on_same_boot(
             hint = join_hints(
                 [SLOW_LEARNER_HINT, traits.slow_learner_hint, Hint("otherwise, ", hint)]
             )
+        key_error = _find_rejected_key(expansion, node)
+        if key_error:
+            problems = [to_problem(key_error.message), *problems]
+            hint = key_error.hint or hint
         rejections = _find_rejected_pods(expansion, node, result)
         raise DeployError(
             f"{sls} failed",
@@ -158,8 +162,16 @@ def _run_on_same_boot(
             node=node.name,
             problems=[*problems, *rejections],
             hint=rejected_pods.build_hint(run.clock.now()) if rejections else hint,
+            cause=key_error.cause if key_error else None,
             job=job,
         )
+
+
+def _find_rejected_key(expansion: Expansion, node: NodeSpec) -> UnreachableError | None:
+    if not expansion.plans[node.name].traits.uses_salt_ssh:
+        return None
+    with expansion.run.keep_alive():
+        return unverified_hosts.find_rejected_key(expansion.run.cluster, expansion.settings, node)
 
 
 def _find_rejected_pods(expansion: Expansion, node: NodeSpec, result: object) -> list[Problem]:

@@ -230,7 +230,6 @@ class ClusterFacts:
     master_python: tuple[int, int] | None = None
     # The file names of the compiled modules that the master's salt-ssh sends to hosts.
     compiled_files: Sequence[str] | None = ()
-    adjusts_deployment: bool = True
     # The CIDRs of the control plane network.
     control_plane: tuple[str, ...] = ()
     # The CIDRs of the workload plane.

@@ -341,16 +341,13 @@ def _check_noexec(
     """Report a mount from which salt-ssh cannot load the master's compiled modules."""
     if not host.needs_salt_ssh or not host.cluster.compiled_files:
         return None
-    is_adjusted = host.cluster.adjusts_deployment
-    directory = directories["/opt" if is_adjusted else "/var/tmp"]
+    directory = directories["/opt"]
     if not directory.get("noexec"):
         return None
-    hint = Hint("set adjust_deployment to true, so that salt-ssh uses /opt")
-    if is_adjusted:
-        hint = Hint(
-            "remove that option from /etc/fstab, and run as root on the host: ",
-            Command(f"mount -o remount,exec {shlex.quote(directory['mount'])}"),
-        )
+    hint = Hint(
+        "remove that option from /etc/fstab, and run as root on the host: ",
+        Command(f"mount -o remount,exec {shlex.quote(directory['mount'])}"),
+    )
     return CheckFailure(
         f"noexec at {directory['mount']}",
         "a mount from which salt-ssh can load compiled modules",

@@ -18,10 +18,6 @@ def store(opts: Mapping[str, Any], sls: str, source: str) -> None:
     cache.store_file(str(path.parent), path.name, source)
 
 
-def exists(opts: Mapping[str, Any], sls: str) -> bool:
-    return _locate(opts, sls).is_file()
-
-
 def build_options(opts: Mapping[str, Any], saltenv: str) -> dict[str, Any]:
     """Return the options with which a job finds the stored SLS. The saltenv's own come first."""
     file_roots = opts["file_roots"]

@@ -42,7 +42,8 @@ ROUTINE_LINE = re.compile(
     r"|(\S+ +)?(x86_64|noarch) +\S+ +\S+ +[\d.]+( [kMG])?$"
     r"|(Preparing|Installing|Upgrading|Cleanup|Verifying|Running scriptlet) *:"
     r"|Last metadata expiration check|Running (scope )?as unit|\(try to add "
-    r"|Warning: Permanently added"
+    r"|Warning: Permanently added|@{10,}$|IT IS POSSIBLE|Someone could be|It is also possible"
+    r"|Please contact your|Add correct host key|remove with:$|ssh-keygen -f "
 )
 TRACEBACK = "Traceback (most recent call last)"
 # Bounds the work that a minion can cause with the commands of one error.

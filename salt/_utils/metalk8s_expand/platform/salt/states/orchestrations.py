@@ -14,6 +14,7 @@ from metalk8s_expand.platform.child_process import ensure_can_fork
 from metalk8s_expand.platform.salt import running_jobs
 from metalk8s_expand.platform.salt.event_bus import StateEvents
 from metalk8s_expand.platform.salt.pillar.overlay import PillarOverlay
+from metalk8s_expand.platform.salt.salt_ssh import ROSTER_SLS, ROSTER_SOURCE
 from metalk8s_expand.platform.salt.saltenv import clear_inherited_pillarenv
 from metalk8s_expand.platform.salt.states import generated_sls, no_op_states, orchestration_result
 from metalk8s_expand.platform.salt_calls.runners import JobCache, RunnerJob, generate_job_id
@@ -86,14 +87,13 @@ class Orchestrations:
             "pillar": dict(pillar),
             "orchestration_jid": jid,
         }
-        mods: str | list[str] = sls
-        extends_states = bool(no_ops) or no_op_states.OVERRIDES_KEY in orchestrate
-        if extends_states:
-            mods = [sls, no_op_states.SLS]
+        mods = [ROSTER_SLS, sls]
+        generated_sls.store(self._opts, ROSTER_SLS, ROSTER_SOURCE)
+        if no_ops or no_op_states.OVERRIDES_KEY in orchestrate:
+            mods.append(no_op_states.SLS)
             generated_sls.store(self._opts, no_op_states.SLS, no_op_states.SOURCE)
             keywords["pillar"][no_op_states.PILLAR_KEY] = list(no_ops)
-        if extends_states or generated_sls.exists(self._opts, sls):
-            options.update(generated_sls.build_options(self._opts, saltenv))
+        options.update(generated_sls.build_options(self._opts, saltenv))
         low = {"arg": [mods], "kwarg": keywords}
         job = RunnerJob(options, jid, "state.orchestrate", low)
         log.debug(

@@ -29,7 +29,6 @@ ONLY_PYTHON = {"sudo_commands": ["/usr/bin/python3"]}
         ({"python": [3, 9, 2]}, NEW_MASTER, []),
         ({}, {**OLD_MASTER, "compiled_files": None}, [("python-unverified", W)]),
         (NOEXEC, NEW_MASTER, []),
-        (NOEXEC, {**NEW_MASTER, "adjusts_deployment": False}, [("filesystem-noexec", E)]),
         (directory_with("/opt", noexec=True), NEW_MASTER, [("filesystem-noexec", E)]),
         (ONLY_PYTHON, {}, [("privilege-sudo-restricted", E)]),
         ({"sudo_commands": ["/bin/yum"]}, {}, []),
