@@ -492,7 +492,7 @@ MEANINGS = {
         " are not recognized."
     ),
     "prepared-master-registered": (
-        "A prepared master now has a Node, which gives it an API server's secrets before it is"
+        "`register` refuses a prepared master, which would get an API server's secrets before it is"
         " deployed."
     ),
     "privilege-sudo-restricted": (

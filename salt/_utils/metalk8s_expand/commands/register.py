@@ -28,7 +28,7 @@ from metalk8s_expand.operations.registration.description import (
 )
 from metalk8s_expand.platform.errors import ConflictError, raise_if_error
 from metalk8s_expand.platform.hints import Hint, build_command
-from metalk8s_expand.platform.problems import label_with_node, serialize_details, serialize_texts
+from metalk8s_expand.platform.problems import label_with_node
 from metalk8s_expand.platform.salt.master import get_pillar_id
 from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY, read_declared_pillar
 from metalk8s_expand.platform.sanitize import escape_control_chars, escape_jinja
@@ -75,21 +75,23 @@ def register(
     blocker = blocker or find_unwiped_hosts(read_journal(kube), [node]).get(name)
     if not blocker and not node.is_etcd:
         blocker = find_unlabeled_member(node, node_obj, ctx.cluster.list_members() or ())
+    if (
+        not blocker
+        and node.is_master
+        and prepared_hosts.read(ctx.cluster, observation.nodes, [name])
+    ):
+        message = Hint(
+            "with a Node, this prepared host would get the secrets of an API server, and other"
+            " nodes might list it as one; deploy it instead: ",
+            node.command(),
+        )
+        blocker = label_with_node("prepared-master-registered", name, message)
     if blocker:
         raise build_rejection(build_command("plan", name), ConflictError, name, [blocker])
     node_registration.ensure_only_host(ctx.cluster, node, node_obj)
     is_proxy_stale = node_registration.may_have_stale_proxy(ctx.cluster, name, node_obj)
     changes = node_registration.register(kube, node, test=dry_run, is_proxy_stale=is_proxy_stale)
     result: Result = {"node": name, "changes": changes}
-    if node.is_master and prepared_hosts.read(ctx.cluster, observation.nodes, [name]):
-        message = Hint(
-            "with a Node, this prepared host gets the secrets of an API server, and other nodes may"
-            " list it as one; deploy it now: ",
-            node.command(),
-        )
-        warnings = [label_with_node("prepared-master-registered", name, message)]
-        result["warnings"] = serialize_texts(warnings)
-        result["warning_details"] = serialize_details(warnings)
     if dry_run:
         result["dry_run"] = True
     return result

@@ -106,10 +106,12 @@ def test_register_creates_cordoned_node_once(make_runner: MakeRunner) -> None:
     assert call.register("w-1") == {"node": "w-1", "changes": []}
 
 
-def test_register_warns_about_a_prepared_master(make_runner):
+def test_register_refuses_a_prepared_master(make_runner):
     pillar = {**PILLAR, "nodes": {"cp-1": {"profile": "control-plane", "address": "192.0.2.9"}}}
     runner = make_runner(pillar=pillar)
-    assert "warnings" not in runner.register("cp-1", dry_run=True)
+    assert "error" not in runner.register("cp-1", dry_run=True)
     record_preparation(runner.cluster, pillar, "cp-1")
-    [warning] = runner.register("cp-1")["warning_details"]
-    assert warning["code"] == "prepared-master-registered"
+    with pytest.raises(ConflictError) as caught:
+        runner.register("cp-1")
+    assert [problem.code for problem in caught.value.problems] == ["prepared-master-registered"]
+    assert runner.cluster.kube.node("cp-1") is None
