@@ -18,11 +18,12 @@ _ADVICE = (
         Command("dnf remove {subject}"),
     ),
     (
-        r"filtered out by modular filtering",
-        "reset the module that hides this package with dnf module reset; to find it, run as root"
-        " on {host}",
-        Command("dnf module list --enabled"),
+        r"No available modular metadata",
+        "copy the module metadata to the mirror, as dnf reposync --download-metadata does, or set"
+        " module_hotfixes=1 for that repository; to see its modules, run as root on {host}",
+        Command("dnf module list"),
     ),
+    # dnf also lists the versions of inactive module streams, which are always filtered out.
     (
         r"filtered out by exclude filtering",
         "remove the exclude, includepkgs or version lock that hides this package; to find it, run"
@@ -30,6 +31,12 @@ _ADVICE = (
         Command(
             "grep -rsE '^ *(exclude|includepkgs)|^!?[^#= ]+-[0-9][^= ]*$' /etc/dnf /etc/yum.repos.d"
         ),
+    ),
+    (
+        r"filtered out by modular filtering",
+        "reset the module that hides this package with dnf module reset; to find it, run as root"
+        " on {host}",
+        Command("dnf module list --enabled"),
     ),
     (
         MISSING_PACKAGE,

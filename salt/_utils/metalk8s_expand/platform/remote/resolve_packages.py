@@ -1,4 +1,4 @@
-"""Let dnf resolve the deployment's packages on this host, without installing or downloading them.
+"""Let dnf resolve the deployment's packages on this host, without installing them.
 
 dnf uses the host's configuration, plus the cluster's repositories. Its cache, state and logs go to
 a temporary directory. The script runs on Python 3.6 with only the standard library. Its argument is
@@ -32,34 +32,49 @@ MAX_LISTING_BYTES = 1 << 16
 MAX_OUTPUT_LENGTH = 1200
 # The IDs of the cluster's repositories start with this.
 CLUSTER_PREFIX = "metalk8s-"
-# As in the deployment, except that no package is downloaded, so none needs a key.
+USUAL_REPOSITORIES = ("docker-ce", "epel", "kubernetes", "saltstack", "scality")
+# As in the deployment, except that no package is installed, so none needs a key.
 REPOSITORY_OPTIONS = ("priority=1", "proxy=_none_", "skip_if_unavailable=0", "gpgcheck=0")
 # With --assumeno, dnf prints this once it has resolved the transaction.
 DECLINED = "Operation aborted."
 # It prints this for those that fail but have skip_if_unavailable.
 SKIPPED_REPOSITORIES = "Ignoring repositories"
+NO_MODULE_METADATA = "No available modular metadata"
 
 
 class Inconclusive(Exception):
     """The attempt failed for a reason that need not affect the deployment."""
 
 
-def list_repositories(url: str) -> List[str]:
-    """Return the cluster's repositories, which differ between releases, from a directory index."""
+def download(url: str) -> str:
+    """Return the start of a document, or "" if the server denies having it."""
     # Like the deployment, bypass any proxy.
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     try:
-        with opener.open(url + "/", timeout=LISTING_TIMEOUT_S) as response:
-            listing = response.read(MAX_LISTING_BYTES).decode("utf-8", "replace")
+        with opener.open(url, timeout=LISTING_TIMEOUT_S) as response:
+            return str(response.read(MAX_LISTING_BYTES), "utf-8", "replace")
     except Exception as error:
-        raise Inconclusive(f"cannot list the repositories at {url}: {error}") from error
-    names = re.findall(rf'href="({CLUSTER_PREFIX}[\w.-]+)/"', listing)
+        if getattr(error, "code", None) in (403, 404):
+            return ""
+        raise Inconclusive(f"cannot read {url}: {error}") from error
+
+
+def list_repositories(url: str) -> Tuple[List[str], bool]:
+    """Return the cluster's repositories, and whether the list is known to be complete."""
+    names = re.findall(rf'href="({CLUSTER_PREFIX}[\w.-]+)/"', download(url + "/"))
+    if names:
+        return names, True
+    # MetalK8s 136 has no directory index. The URL ends with the system's major release.
+    usual = [f"{CLUSTER_PREFIX}{name}-el{os.path.basename(url)}" for name in USUAL_REPOSITORIES]
+    names = [name for name in usual if download(f"{url}/{name}/repodata/repomd.xml")]
     if not names:
-        raise Inconclusive(f"{url} lists no repositories")
-    return names
+        raise Inconclusive(f"found no repositories at {url}")
+    return names, False
 
 
-def build_options(request: Dict[str, Any], directory: str) -> List[str]:
+def build_options(
+    request: Dict[str, Any], repositories: Sequence[str], directory: str
+) -> List[str]:
     """Return the options that add the cluster's repositories and keep dnf in ``directory``."""
     settings = [
         f"{key}={directory}" for key in ("cachedir", "system_cachedir", "persistdir", "logdir")
@@ -69,14 +84,14 @@ def build_options(request: Dict[str, Any], directory: str) -> List[str]:
     # The deployment overwrites the repositories that an earlier one has left.
     options = [f"--disablerepo={CLUSTER_PREFIX}*"]
     options += [f"--exclude={name}" for name in request["excluded"]]
-    for name in list_repositories(request["url"]):
+    for name in repositories:
         options.append(f"--repofrompath={name},{request['url']}/{name}")
         settings += [f"{name}.{option}" for option in REPOSITORY_OPTIONS]
     return options + [f"--setopt={setting}" for setting in settings]
 
 
-def copy_version_locks(request: Dict[str, Any], directory: str) -> None:
-    """Give dnf the host's version locks, except those that the deployment replaces."""
+def read_version_locks(request: Dict[str, Any]) -> List[str]:
+    """Return the host's version locks, except those that the deployment replaces."""
     pinned = [name for name, version in request["packages"].items() if version]
     locks = []
     if request["keeps_locks"]:
@@ -86,6 +101,10 @@ def copy_version_locks(request: Dict[str, Any], directory: str) -> None:
             for line in stream:
                 if re.sub(r"^\d+:", "", line.strip()).rsplit("-", 2)[0] not in pinned:
                     locks.append(line)
+    return locks
+
+
+def write_version_locks(locks: Sequence[str], directory: str) -> None:
     path = os.path.join(directory, "versionlock.list")
     with open(path, "w", encoding="utf-8") as stream:
         stream.writelines(locks)
@@ -93,54 +112,96 @@ def copy_version_locks(request: Dict[str, Any], directory: str) -> None:
         stream.write(f"[main]\nenabled=1\nlocklist={path}\n")
 
 
-def run_dnf(arguments: Sequence[str], deadline: float) -> Tuple[bool, str]:
-    """Return whether dnf has succeeded, and what it has complained about."""
+def run(command: Sequence[str], deadline: float) -> Tuple[int, str, str]:
     try:
         result = subprocess.run(
-            ["dnf", *arguments],
+            command,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             env=dict(os.environ, LC_ALL="C"),
             timeout=deadline - time.monotonic(),
             check=False,
+            encoding="utf-8",
+            errors="replace",
         )
     except subprocess.TimeoutExpired:
-        raise Inconclusive(f"dnf {arguments[0]} did not finish in time") from None
-    errors = result.stderr.decode("utf-8", "replace")
+        raise Inconclusive(f"{command[0]} {command[1]} did not finish in time") from None
+    return result.returncode, result.stdout, result.stderr
+
+
+def run_dnf(arguments: Sequence[str], deadline: float) -> Tuple[bool, str, str]:
+    """Return whether dnf has succeeded, what it has complained about, and its stdout."""
+    status, stdout, errors = run(["dnf", *arguments], deadline)
     # Only stdout says that a package is filtered out, rather than missing.
-    matches = re.findall(
-        r"^(?:All matches|No match) .*", result.stdout.decode("utf-8", "replace"), re.M
+    output = "\n".join([*re.findall(r"^(?:All matches|No match) .*", stdout, re.M), errors])
+    if status not in (0, 1) or "No space left on device" in output:
+        raise Inconclusive(f"dnf exited with {status}: {output}")
+    return status == 0 or DECLINED in errors, output, stdout
+
+
+def list_installed(deadline: float) -> List[str]:
+    status, names, errors = run(["rpm", "--query", "--all", "--queryformat=%{NAME} "], deadline)
+    if status != 0:
+        raise Inconclusive(f"rpm exited with {status}: {errors}")
+    return names.split()
+
+
+def check_module_metadata(transaction: str, options: Sequence[str], deadline: float) -> str:
+    """Return dnf's complaint if it would reject a modular package of the transaction, or ""."""
+    rows = re.findall(r"^ (\S+)\s+\S+\s+(\S+\.module[+_]\S+)", transaction, re.M)
+    if not rows or "Enabling module streams" in transaction:
+        return ""
+    # dnf only notices once it has a package's header. Without --nogpgcheck, it would import keys.
+    packages = [f"{name}-{version}" for name, version in rows]
+    has_passed, output, _ = run_dnf(
+        ["install", "--assumeyes", "--nogpgcheck", *options, *packages], deadline
     )
-    output = "\n".join([*matches, errors])
-    if result.returncode not in (0, 1) or "No space left on device" in output:
-        raise Inconclusive(f"dnf exited with {result.returncode}: {output}")
-    return result.returncode == 0 or DECLINED in errors, output
+    if not has_passed and NO_MODULE_METADATA not in output:
+        raise Inconclusive(output)
+    return "" if has_passed else output
 
 
 def resolve(request: Dict[str, Any], directory: str) -> Tuple[str, str]:
-    """Return the outcome, and dnf's reason for it."""
+    """Return the outcome, and dnf's reason for it.
+
+    Like the deployment, this first tries all packages without version locks. The locks then apply
+    to the packages that it installs: the missing ones, and those with an exact version.
+    """
     deadline = time.monotonic() + request["seconds"]
-    options = build_options(request, directory)
-    copy_version_locks(request, directory)
+    repositories, is_complete = list_repositories(request["url"])
+    options = build_options(request, repositories, directory)
+    write_version_locks([], directory)
     # This is a step of its own, because dnf asks before it adds a repository's key to its cache.
-    has_metadata, warnings = run_dnf(["makecache", "--assumeyes", *options], deadline)
+    has_metadata, warnings, _ = run_dnf(["makecache", "--assumeyes", *options], deadline)
     if not has_metadata:
         return "failed", warnings
-    packages = [
-        f"{name}-{version}" if version else name for name, version in request["packages"].items()
-    ]
-    is_resolved, output = run_dnf(
-        ["install", "--assumeno", "--cacheonly", *options, *packages], deadline
-    )
-    if is_resolved:
-        return "resolved", ""
-    if SKIPPED_REPOSITORIES in warnings:
-        return "failed", warnings + output
-    loaded = [name for name in os.listdir(directory) if name.endswith(".solv")]
-    if all(name.startswith((CLUSTER_PREFIX, "@System")) for name in loaded):
-        return "no-repositories", output
-    return "failed", output
+    versions = request["packages"]
+    packages = [f"{name}-{version}" if version else name for name, version in versions.items()]
+    install = ["install", "--assumeno", "--cacheonly", *options]
+    is_resolved, output, transaction = run_dnf([*install, *packages], deadline)
+    if not is_resolved:
+        unmatched = set(re.findall(r"No match for argument: (\S+)", output))
+        if not is_complete and unmatched.difference(versions):
+            # A package with an exact version is the cluster's, from a repository with a new name.
+            raise Inconclusive(output)
+        if SKIPPED_REPOSITORIES in warnings:
+            return "failed", warnings + output
+        loaded = [name for name in os.listdir(directory) if name.endswith(".solv")]
+        if all(name.startswith((CLUSTER_PREFIX, "@System")) for name in loaded):
+            return "no-repositories", output
+        return "failed", output
+    locks = read_version_locks(request)
+    if locks:
+        write_version_locks(locks, directory)
+        installed = list_installed(deadline)
+        needed = [package for package in packages if package not in installed]
+        if needed:
+            is_resolved, output, transaction = run_dnf([*install, *needed], deadline)
+        if not is_resolved:
+            return "locked", output
+    output = check_module_metadata(transaction, options, deadline)
+    return "failed" if output else "resolved", output
 
 
 def summarize(output: str) -> str:

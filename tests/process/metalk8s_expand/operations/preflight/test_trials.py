@@ -30,9 +30,12 @@ from tests.timing import GENEROUS_S
 from tests.unit.metalk8s_expand.operations.preflight.checks import hosts
 
 NODE = hosts.node(node_roles=("node",))
-PACKAGES = PackageSet("metalk8s-2.0/redhat/8", {"kubelet": "1.34.3-1", "socat": ""})
+PACKAGES = PackageSet(
+    "metalk8s-2.0/redhat/8", {"kubelet": "1.34.3-1", "util-linux": "", "socat": ""}
+)
 DECLINE = "echo 'Operation aborted.' >&2; exit 1"
 UNKNOWN = [("repositories", "unknown")]
+FAILED = [("repositories-dnf-failed", "error")]
 
 
 @dataclass
@@ -48,6 +51,7 @@ class Host:
         (self.root / path).chmod(0o755)
 
     def install_dnf(self, install: str = DECLINE, makecache: str = "") -> None:
+        self.install("bin/rpm", "echo util-linux kubelet")
         self.install(
             "bin/dnf",
             f"""
@@ -150,7 +154,8 @@ def test_dnf_gets_exact_versions_and_the_locks_that_the_deployment_keeps(host):
 
     assert host.check("repositories", pre_flight=str(script)) == []
 
-    install = (host.root / "calls").read_text().splitlines()[-1].split()
+    _, unlocked, install = map(str.split, (host.root / "calls").read_text().splitlines())
+    assert "util-linux" in unlocked
     assert "python3.9" not in install
     assert install[:2] == ["install", "--assumeno"]
     assert install[-3:] == ["python3.12", "kubelet-1.34.3-1", "socat"]
@@ -175,6 +180,49 @@ def test_only_a_refusal_of_dnf_blocks_the_node(host, makecache, install, expecte
     host.install_dnf(install, makecache)
 
     assert list_codes(host.check("repositories")) == expected
+
+
+def test_lock_that_hides_a_missing_package_is_named_as_the_cause(host):
+    refuse = "echo 'filtered out by modular filtering' >&2; exit 1"
+    host.install_dnf(f"if test -s {host.root}/locks; then {refuse}; fi")
+    (host.root / "versionlock.list").write_text("socat-0:1.7-1.*\n")
+
+    [finding] = host.check("repositories")
+
+    assert list_codes([finding]) == FAILED
+    assert "versionlock.list" in str(finding)
+
+
+@pytest.mark.parametrize(
+    ("streams", "error", "expected"),
+    [
+        ("", "No available modular metadata for modular package", FAILED),
+        ("", "Curl error", UNKNOWN),
+        ("Enabling module streams:", "Curl error", []),
+    ],
+)
+def test_modular_package_needs_its_metadata(host, streams, error, expected):
+    table = rf" container-selinux\n   noarch 2:2.229.0-2.module+el8.10.0+1 os 70 k\n{streams}"
+    host.install_dnf(
+        f"if test $2 = --assumeno; then printf '{table}'; else echo {error} >&2; exit 1; fi"
+    )
+
+    assert list_codes(host.check("repositories")) == expected
+
+
+@pytest.mark.parametrize(
+    ("missing", "expected"),
+    [("", []), ("socat", [("repositories-none-enabled", "error")]), ("kubelet-1.34.3-1", UNKNOWN)],
+)
+def test_repositories_are_found_without_a_directory_index(host, missing, expected):
+    (host.root / PACKAGES.path / "index.html").touch()
+    metadata = host.root / PACKAGES.path / "metalk8s-scality-el8/repodata"
+    metadata.mkdir()
+    (metadata / "repomd.xml").write_text("<repomd/>")
+    host.install_dnf(f"echo No match for argument: {missing}; exit 1" if missing else DECLINE)
+
+    assert list_codes(host.check("repositories")) == expected
+    assert (host.root / "calls").read_text().splitlines()[0].count("--repofrompath") == 1
 
 
 def test_slow_dnf_is_unknown(host, monkeypatch):

@@ -31,11 +31,11 @@ PREREQUISITES = (
 def check_repositories(host: CheckContext) -> CheckFailure | None:
     """Check that the host's dnf can resolve the deployment's packages, without installing them.
 
-    Limits: It runs only on MetalK8s, and not on a prepared host. dnf downloads no package, so it
-    misses a wrong signature or a conflict between files. It does download the metadata of all
-    enabled repositories, to a temporary directory in ``/var/cache``; after three minutes, the
-    result is unknown. Its plugins run as usual, so subscription-manager may refresh its list of
-    repositories. Version locks on the packages that MetalK8s pins are ignored.
+    Limits: It runs only on MetalK8s, and not on a prepared host. It misses a wrong signature or
+    a conflict between files. dnf downloads the metadata of all enabled repositories, and modular
+    packages that may lack theirs, to a temporary directory in ``/var/cache``; after three minutes,
+    the result is unknown. Its plugins run as usual, so subscription-manager may refresh its list of
+    repositories.
     """
     if host.dnf is None or host.dnf["outcome"] == "resolved":
         return None
@@ -62,6 +62,12 @@ def check_repositories(host: CheckContext) -> CheckFailure | None:
         severity = Severity.WARNING
     general = Hint("fix what dnf reports on the host, and then run: ", host.node.command())
     advice = dnf_messages.find_hint(output, "the host") or general
+    if host.dnf["outcome"] == "locked":
+        advice = Hint(
+            "delete the version lock that hides this package; to find it, run as root on the"
+            " host: ",
+            Command("cat /etc/dnf/plugins/versionlock.list"),
+        )
     return CheckFailure(found, wanted, advice, severity, code="repositories-dnf-failed")
 
 
