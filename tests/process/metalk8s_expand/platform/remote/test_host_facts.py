@@ -237,7 +237,7 @@ def test_services(make_host: Any, script: Any) -> None:
     ) == {
         "firewalld": {"active": True, "enabled": True},
         "docker": {"active": False, "enabled": True},
-        "crio": {"active": False, "enabled": False},
+        "crio": {"active": False, "enabled": False, "masked": True},
     }
 
 

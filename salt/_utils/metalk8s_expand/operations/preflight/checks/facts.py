@@ -97,7 +97,12 @@ class FsyncResult(_FsyncLatency):
     problem: str
 
 
-class ServiceState(TypedDict):
+class _MaskedService(TypedDict, total=False):
+    # Present only if systemd refuses to start the service.
+    masked: bool
+
+
+class ServiceState(_MaskedService):
     """Whether a systemd service is running, and whether it starts at boot."""
 
     active: bool
@@ -149,7 +154,7 @@ class DnfResult(TypedDict):
     """The response of the script ``remote/resolve_packages.py``."""
 
     # One of "resolved", "failed" and "unknown", or "no-repositories" for a failure on a host that
-    # has no repositories of its own.
+    # has no repositories of its own, or "locked" for one that only its version locks cause.
     outcome: str
     # dnf's reason, or why the outcome is unknown.
     output: str

@@ -26,6 +26,7 @@ from metalk8s_expand.operations.preflight.checks.context import (
     UnknownFactError,
     require_fact,
 )
+from metalk8s_expand.operations.preflight.checks.facts import ServiceState
 from metalk8s_expand.operations.preflight.checks.registry import check
 from metalk8s_expand.platform.hints import Command, Hint
 
@@ -64,6 +65,8 @@ SERVICES: Mapping[str, Sequence[str]] = {
 }
 # The deployment itself installs services with these names.
 DEPLOYED_SERVICES = ("containerd", "kubelet")
+# The deployment starts these. A minion is no conflict, so ``SERVICES`` lacks it.
+REQUIRED_SERVICES = (*DEPLOYED_SERVICES, "salt-minion")
 WILDCARD_ADDRESSES = ("", "0.0.0.0", "::")
 
 
@@ -75,8 +78,8 @@ def list_packages_to_query(requirements: HostRequirements) -> tuple[str, ...]:
 
 
 def list_services_to_query(requirements: HostRequirements) -> tuple[str, ...]:
-    """Return the names of the conflicting systemd services to look for on a new host."""
-    return tuple(dict.fromkeys([*(requirements.services or ()), *SERVICES]))
+    """Return the names of the systemd services to look for on a new host."""
+    return tuple(dict.fromkeys([*(requirements.services or ()), *SERVICES, *REQUIRED_SERVICES]))
 
 
 def list_ports_to_query(
@@ -270,13 +273,32 @@ def _format_uninstall_command(host: CheckContext, packages: Sequence[str]) -> st
 @check(CheckName.SERVICES)
 def check_services(host: CheckContext) -> CheckFailure | None:
     """Check that no firewall service, other container runtime or other Kubernetes distribution is
-    active or enabled.
+    active or enabled, and that containerd, the kubelet and the minion are not masked.
 
     If the saltenv lists conflicting services, those are an error, whether active or only enabled,
     and any other is a warning. Without such a list, an active service is an error, and one that is
     only enabled is a warning.
     """
     states = require_fact(host.facts.get("services"), "services")
+    conflict = _find_conflicting_services(host, states)
+    if conflict and conflict.severity == Severity.ERROR:
+        return conflict
+    masked = [name for name in states if name in REQUIRED_SERVICES and states[name].get("masked")]
+    if not masked:
+        return conflict
+    names = shlex.join(masked)
+    command = Command(f"systemctl unmask {names} && systemctl unmask --runtime {names}")
+    return CheckFailure(
+        f"masked: {', '.join(masked)}",
+        "not masked, because the deployment starts them",
+        Hint("run as root on the host: ", command),
+        code="services-masked",
+    )
+
+
+def _find_conflicting_services(
+    host: CheckContext, states: Mapping[str, ServiceState]
+) -> CheckFailure | None:
     conflicting = [name for name in states if _is_conflicting_service(host, name)]
     active = [name for name in conflicting if states[name]["active"]]
     enabled = [name for name in conflicting if states[name]["enabled"] and name not in active]
@@ -305,12 +327,14 @@ def _is_conflicting_service(host: CheckContext, name: str) -> bool:
     rejected = host.profile.requirements.services
     if rejected is not None and name in rejected:
         return True
+    if name not in SERVICES:
+        return False
     if name in DEPLOYED_SERVICES and (host.is_already_deployed or rejected is not None):
         return False
     if name == "containerd" and host.preparation:
         return False
     installed = host.facts.get("packages") or ()
-    return not any(package in installed for package in SERVICES.get(name, ()))
+    return not any(package in installed for package in SERVICES[name])
 
 
 @check(CheckName.SELINUX)

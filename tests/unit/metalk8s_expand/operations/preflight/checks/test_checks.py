@@ -156,6 +156,8 @@ GOOD: list[Any] = [
                  id="options that MetalK8s overrides"),
     pytest.param(metalk8s({"paths|10.200.0.10|gateway": "10.7.0.1"}), id="another subnet with the tunnels of MetalK8s"),
     pytest.param(host({"services": {"firewalld": {"active": False, "enabled": False}}}), id="a firewall that is off"),
+    pytest.param(host({"services": {"firewalld": {"active": False, "enabled": False, "masked": True}}}), id="a masked firewall"),
+    pytest.param(host({"services": {"salt-minion": {"active": True, "enabled": True}}}), id="a running minion"),
     pytest.param(host({"selinux": {"mode": "permissive", "configured": "permissive"}}), id="permissive"),
     pytest.param(host({"listen|2380|heard": ["10.200.0.10"]}, inbound={"bootstrap": {2379: ""}}), id="connection received without a result from the member"),
     pytest.param(host(others={"cp-2": other(12, {f"connections|{ADDRESS}:2380": ""})}), id="reached by another new member"),

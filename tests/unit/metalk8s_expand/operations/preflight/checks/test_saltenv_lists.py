@@ -84,10 +84,10 @@ def test_probe_looks_for_what_the_saltenv_lists() -> None:
     standalone = build_request(NodeSpec("w", "2", (roles.NODE,), ()), cluster, Thresholds())
     metalk8s = build_request(NodeSpec("w", "1", (roles.NODE,), ()), cluster, Thresholds())
     assert (metalk8s["packages"], metalk8s["ports"]) == (("docker",), (9099,))
-    assert metalk8s["services"] == ("iptables", *software.SERVICES)
+    assert metalk8s["services"] == ("iptables", *software.SERVICES, "salt-minion")
     assert (standalone["packages"], standalone["services"], standalone["ports"]) == (
         software.PACKAGES,
-        tuple(software.SERVICES),
+        (*software.SERVICES, "salt-minion"),
         (),
     )
 
