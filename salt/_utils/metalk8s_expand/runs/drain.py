@@ -44,6 +44,8 @@ EVICTION_RETRY_INTERVAL_S = 5.0
 MAX_EVICTION_BLOCK_S = 0.5
 # How long after its grace period a Pod may take to disappear from a Node that is not Ready.
 TERMINATION_MARGIN_S = 30.0
+# How long the kubelet and the owners of finalizers normally need to release a stopped Pod.
+CLEANUP_S = 10.0
 # How far the scheduler's clock may be behind the master's.
 MAX_CLOCK_SKEW_S = 5.0
 # How long the sight of recovered workloads counts as evidence.
@@ -302,6 +304,8 @@ class _Evictor:
         self._notice = WaitNotice(self._run.progress, self._clock, drain.node, StepName.DRAIN)
         # The causes of delay that have been printed as soon as they appeared.
         self._announced_causes: set[Cause] = set()
+        # When each terminating Pod was first seen stopped or past its grace period, by name.
+        self._stopped_at: dict[str, float] = {}
 
     @property
     def awaited_losses(self) -> list[Loss]:
@@ -328,9 +332,10 @@ class _Evictor:
             return not self._selections_left
         running = [pod for pod in pending if not is_terminating(pod)]
         self._evict_if_due([pod for pod in running if not self._list_awaited(pod)])
-        explanations = [self._explain_delay(pod) for pod in pending]
+        # The Pods that cannot be evicted come first, because a summary names only one.
+        explanations = [self._explain_delay(pod) for pod in sorted(pending, key=is_terminating)]
         self.blocked = [blocked for blocked in explanations if blocked]
-        self._report_progress(len(pending))
+        self._report_progress(pending)
         problems = [blocked.problem for blocked in self.blocked]
         overlapping = [
             blocked for blocked in self.blocked if blocked.cause is Cause.OVERLAPPING_BUDGETS
@@ -500,21 +505,30 @@ class _Evictor:
             return blocked_pods.explain_rejection(pod, None, UNFINISHED.message)
         return self._rejections.get(uid)
 
-    def _report_progress(self, pending_count: int) -> None:
-        message = f"waiting for {pending_count} of {format_count(len(self.selected), 'Pod')}"
-        # A Pod that shuts down is normal, unless it may outlast the drain.
-        time_left_s = self._deadline - self._clock.monotonic()
-        unusual = [
-            blocked
-            for blocked in self.blocked
-            if blocked.wait_s > time_left_s and blocked.cause is not Cause.REPLICA
+    def _report_progress(self, pending: Sequence[PodObject]) -> None:
+        summary = f"waiting for {len(pending)} of {format_count(len(self.selected), 'Pod')}"
+        now = self._clock.monotonic()
+        terminating = {drain_rules.format_pod_name(pod) for pod in pending if is_terminating(pod)}
+        delays = [
+            each
+            for each in self.blocked
+            if each.pod not in terminating
+            or each.cause is Cause.GRACE_PERIOD
+            or now >= self._stopped_at.setdefault(each.pod, now) + CLEANUP_S
         ]
+        # A Pod that shuts down is normal, unless it may outlast the drain.
+        unusual = [
+            each
+            for each in delays
+            if each.wait_s > self._deadline - now and each.cause is not Cause.REPLICA
+        ]
+        for each in unusual:
+            if each.cause not in self._announced_causes:
+                self._announced_causes.add(each.cause)
+                self._run.progress(self._drain.node, StepName.DRAIN, f"{summary}: {each}")
         if unusual:
-            message += f": {unusual[0]}"
-            if unusual[0].cause not in self._announced_causes:
-                self._announced_causes.add(unusual[0].cause)
-                self._run.progress(self._drain.node, StepName.DRAIN, message)
-        elif self.blocked:
-            message += f": Pod {self.blocked[0].pod}: {self.blocked[0].detail}"
-        self._notice.update(message)
+            summary += f": {unusual[0]}"
+        elif delays:
+            summary += f": Pod {delays[0].pod}: {delays[0].detail}"
+        self._notice.update(summary)
         self._run.ensure_not_stopped()

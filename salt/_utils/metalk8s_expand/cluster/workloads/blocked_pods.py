@@ -74,7 +74,8 @@ class BlockedPod:
     wait_s: float = math.inf
 
     def __str__(self) -> str:
-        return f"Pod {self.pod} is blocked: {self.detail}"
+        state = "needs time" if self.cause is Cause.GRACE_PERIOD else "is blocked"
+        return f"Pod {self.pod} {state}: {self.detail}"
 
     @property
     def problem(self) -> Problem:
