@@ -235,7 +235,7 @@ class TestCluster:
 
     def test_unhealthy_api_is_a_problem(self) -> None:
         kube = FakeKube()
-        kube.readyz = (500, "[-]etcd failed")
+        kube.readyz = (500, "[+]ping ok\n" * 50 + "[-]etcd failed\nreadyz check failed")
         assert serialize_texts(
             verification.find_cluster_problems(access(kube, voter(1, name="a")))
         ) == ["the API is not ready, /readyz returned 500: [-]etcd failed"]

@@ -19,6 +19,8 @@ from metalk8s_expand.platform.sanitize import quote_error, sanitize
 log = logging.getLogger(__name__)
 
 READYZ_TIMEOUT_S = 5
+MAX_RESPONSE_BYTES = 1 << 16
+MAX_REASON_LENGTH = 400
 # The timeout for one batch of kubelet connections. It leaves room for the kernel to retransmit a
 # lost SYN, which happens after one second.
 KUBELET_TIMEOUT_S = 2.5
@@ -26,12 +28,16 @@ KUBELET_TIMEOUT_S = 2.5
 
 def find_api_problems(kube: Kube) -> list[Problem]:
     """Request ``/readyz`` with this client, and return why the API is not ready, or ``[]``."""
-    status, text = kube.get_text("/readyz")
-    return (
-        []
-        if status == 200
-        else [to_problem(f"the API is not ready, /readyz returned {status}: {sanitize(text, 200)}")]
-    )
+    return _judge_response("the API", *kube.get_text("/readyz"))
+
+
+def _judge_response(subject: str, status: int, text: str) -> list[Problem]:
+    if status == 200:
+        return []
+    # The response lists dozens of checks that have passed, too.
+    failed = [line for line in text.splitlines() if line.startswith("[-]")]
+    reason = sanitize("; ".join(failed) or text, MAX_REASON_LENGTH)
+    return [to_problem(f"{subject} is not ready, /readyz returned {status}: {reason}")]
 
 
 def find_api_server_problems(address: str, authority: str) -> list[Problem]:
@@ -48,14 +54,13 @@ def find_api_server_problems(address: str, authority: str) -> list[Problem]:
         )
         try:
             connection.request("GET", "/readyz")
-            status = connection.getresponse().status
+            response = connection.getresponse()
+            text = response.read(MAX_RESPONSE_BYTES).decode("utf-8", "replace")
         finally:
             connection.close()
     except (OSError, http.client.HTTPException) as exc:
         return [to_problem(f"the API server at {endpoint} does not respond: {quote_error(exc)}")]
-    if status != 200:
-        return [to_problem(f"the API server at {endpoint} is not ready, /readyz returned {status}")]
-    return []
+    return _judge_response(f"the API server at {endpoint}", response.status, text)
 
 
 def find_unreachable_kubelets(addresses: Mapping[str, str]) -> dict[str, str]:
