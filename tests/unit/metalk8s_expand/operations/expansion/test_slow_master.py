@@ -7,6 +7,7 @@ from salt.exceptions import SaltClientError
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.platform.salt import minions
 from metalk8s_expand.platform.salt.states.no_op_states import OVERRIDES_KEY
+from metalk8s_expand.runs.journal.reader import read_journal
 from tests.results import error_of
 from tests.simulation.cluster import SPARE_ADDRESS, Cluster
 from tests.simulation.library import SimulatedContext
@@ -56,6 +57,16 @@ class TestUnreadyPod:
         assert site.call(function)["retcode"] == 0
 
 
+def test_hosts_that_wait_for_the_master_share_their_lines(site):
+    site.declare("w-2")
+    site.declare("w-3")
+    make_unready(site, 50)
+
+    assert site.prepare()["retcode"] == 0
+    # One at the start, and one each after 15 and 30 seconds.
+    assert sum("salt-master" in line.text for line in read_journal(site.kube).lines) == 3
+
+
 def test_replacement_removes_nothing_while_the_master_is_unready(site):
     site.add("w-1")
     site.declare_like("w-1", "w-1", address=SPARE_ADDRESS)
@@ -79,7 +90,10 @@ def test_step_waits_for_a_job_that_salt_has_given_up_on(site):
     assert len(site.preparations) == 2
 
 
-@pytest.mark.parametrize(("failure", "attempts"), [(NO_RETURN, 4), ("No space left on device", 1)])
+@pytest.mark.parametrize(
+    ("failure", "attempts"),
+    [(NO_RETURN, 4), ("Exception getting pillar.", 4), ("No space left on device", 1)],
+)
 def test_only_timeouts_are_retried_and_only_a_few_times(site, failure, attempts):
     site.behaviors["w-1"].fails_in_preparation = failure
 

@@ -29,6 +29,7 @@ from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.output.wait_notice import WaitNotice, describe_problems
 
 POLL_INTERVAL_S = 2.0
+NOT_READY_CODE = "service-not-ready"
 # How a state fails if a request or a return was queued to a stalled worker of the master.
 TIMEOUT_PATTERN = "|".join(
     [
@@ -36,6 +37,8 @@ TIMEOUT_PATTERN = "|".join(
         minions.REQUEST_TIMEOUT,
         "SaltReqTimeoutError",
         "(Message|Pillar|File client) timed out",
+        # Salt 3002 reports any failed request for the pillar like this.
+        "Exception getting pillar",
         "ca_server did not respond",
     ]
 )
@@ -50,9 +53,16 @@ def wait_for_services(run: RunContext, node: NodeSpec, step: str, traits: Traits
         if was_unready:
             run.ensure_step_can_start(step)
         problems = _find_unready_services(run.cluster.kube, traits)
-        if problems and not was_unready:
-            was_unready = True
-            run.progress(node.name, step, describe_problems(problems))
+        if not problems:
+            run.shared_waits.pop(NOT_READY_CODE, None)
+            return []
+        was_unready = True
+        reason = describe_problems(problems)
+        if NOT_READY_CODE not in run.shared_waits:
+            run.shared_waits[NOT_READY_CODE] = WaitNotice(run.progress, run.clock, "", step)
+            run.progress("", step, reason)
+        run.shared_waits[NOT_READY_CODE].update(reason)
+        run.progress.set_detail(node.name, step, reason)
         return problems
 
     wait = Wait(
@@ -60,11 +70,10 @@ def wait_for_services(run: RunContext, node: NodeSpec, step: str, traits: Traits
         slow_master.TIMEOUT_S,
         POLL_INTERVAL_S,
         node=node.name,
-        code="service-not-ready",
+        code=NOT_READY_CODE,
         hint="run the same command again once the Pod is Ready",
     )
-    notice = WaitNotice(run.progress, run.clock, node.name, step)
-    yield from poll_problems(wait, notice.watch(find_problems), run.clock)
+    yield from poll_problems(wait, find_problems, run.clock)
     return was_unready
 
 
@@ -84,7 +93,7 @@ def _find_unready_services(kube: Kube, traits: Traits) -> list[Problem]:
                     f"kubectl describe pods --namespace={SYSTEM_NAMESPACE} --selector=app={service}"
                 ),
             )
-            problems.append(Problem("service-not-ready", message))
+            problems.append(Problem(NOT_READY_CODE, message))
     return problems
 
 
