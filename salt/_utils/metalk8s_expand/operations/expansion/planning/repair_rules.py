@@ -128,6 +128,15 @@ def _explain_lost_member(member: Member | None, host: HostState, traits: Traits)
     return None
 
 
+def advise_on_missing_member(node: NodeSpec, members: Sequence[Member] | None) -> Hint | None:
+    """Return the repair if etcd lacks the node's member, which never returns by itself."""
+    if not node.is_etcd or not members:
+        return None
+    if find_by_peer_url(members, etcd_members.format_peer_url(node.address)):
+        return None
+    return Hint("replace its etcd member: ", node.replace_commands())
+
+
 def format_repair_hint(node: NodeSpec, host: HostState, members: Sequence[Member] | None) -> Hint:
     """Return what the operator should do if the node does not recover by itself."""
     if host.connection_error:
@@ -135,12 +144,12 @@ def format_repair_hint(node: NodeSpec, host: HostState, members: Sequence[Member
         reconnect = host.hint or "make its host reachable over SSH"
         remove = build_command("remove_node", node.name, force=True)
         return Hint(reconnect, "; if the host is permanently off, remove the node: ", remove)
+    if hint := advise_on_missing_member(node, members):
+        return hint
     find_cause = Hint("find the cause: ", build_command("logs", node.name))
     if node.is_etcd and members:
         member = find_by_peer_url(members, etcd_members.format_peer_url(node.address))
-        if member is None:
-            return Hint("replace its etcd member: ", node.replace_commands())
-        if not member.healthy:
+        if member and not member.healthy:
             if not quorum.can_remove_node(members, member):
                 # remove_node would be rejected, so the member has to be repaired in place.
                 return find_cause

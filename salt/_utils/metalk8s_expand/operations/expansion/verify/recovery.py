@@ -13,6 +13,7 @@ from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.node_diagnosis import find_component_problems
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
+from metalk8s_expand.operations.expansion.planning.repair_rules import advise_on_missing_member
 from metalk8s_expand.operations.expansion.scheduling.scheduler import skip_if_stopped
 from metalk8s_expand.operations.expansion.verify import network_pods
 from metalk8s_expand.operations.expansion.verify.node_verification import VERIFY_TIMEOUT_S
@@ -99,6 +100,8 @@ class _RecoveryMonitor:
         )
         # Why waiting cannot help, by node name.
         self._unrecoverable: dict[str, Problem] = {}
+        # The repair for each node that etcd has no member for.
+        self._member_hints: dict[str, Hint] = {}
         self.node_problems = {
             name: [to_problem("its state is unknown: the API requests did not all succeed")]
             for name in names
@@ -133,12 +136,15 @@ class _RecoveryMonitor:
         return [] if run.stop_requested() else remaining
 
     def may_recover(self, name: str) -> bool:
-        return name not in self._long_offline and name not in self._unrecoverable
+        hopeless = (self._long_offline, self._unrecoverable, self._member_hints)
+        return not any(name in names for names in hopeless)
 
     def build_error(self, node_plan: NodePlan, elapsed: float) -> DeployError:
         """Return the error for a node that has not recovered."""
         problems = self.node_problems[node_plan.name]
         hint = node_plan.hint
+        if node_plan.name not in self._long_offline:
+            hint = self._member_hints.get(node_plan.name, hint)
         if node_plan.name in self._unrecoverable:
             # This explanation already includes the commands to run.
             problems = [self._unrecoverable[node_plan.name]]
@@ -181,6 +187,8 @@ class _RecoveryMonitor:
             node_obj = node_objects[node.name]
             if termination.is_terminating(node_obj):
                 self._unrecoverable[node.name] = termination.explain(node_obj, node)
+            elif hint := advise_on_missing_member(node, members):
+                self._member_hints[node.name] = hint
         self.node_problems.update(problems)
 
     def _check_pods(self) -> None:
