@@ -310,6 +310,7 @@ MEANINGS = {
         "An interrupted run is still deploying another etcd node, and only one member may change"
         " at a time."
     ),
+    "minion-blackout": "A minion is in blackout mode, and rejects jobs.",
     "minion-busy": "Another state job kept a minion busy until the step timed out.",
     "minion-install-failed": (
         "The standalone deployment could not install or start the host's minion."
@@ -588,6 +589,7 @@ MEANINGS = {
     "selinux-enforcing": "SELinux is enforcing, and the deployment installs no policy.",
     "selinux-enforcing-at-boot": "SELinux is permissive now, but will be enforcing after a reboot.",
     "service-not-ready": "The Service `salt-master` or `repositories` has no ready endpoint.",
+    "services-masked": "A service that the deployment starts is masked on the host.",
     "sls-render-failed": "An orchestration's SLS does not render.",
     "snapshot": "The removal is refused because the etcd snapshot cannot be stored.",
     "snapshot-copy-mismatch": "The copy in `etcd_snapshot:copy_to` differs from the snapshot.",

@@ -24,6 +24,7 @@ from metalk8s_expand.platform.signals import SignalFlag
 from metalk8s_expand.runs.journal.writer import JournalWriter
 from metalk8s_expand.runs.locking.lock import Lock
 from metalk8s_expand.runs.output.progress import Progress
+from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)
@@ -62,6 +63,8 @@ class RunContext:
     # What all drains of the run share, whichever operation they belong to.
     workloads: WorkloadWatch = field(default_factory=WorkloadWatch)
     dns: DnsGuard = field(default_factory=DnsGuard)
+    # The waits that hold up many nodes for one cause, and are reported once, by its code.
+    shared_waits: dict[str, WaitNotice] = field(default_factory=dict)
 
     def ensure_step_can_start(self, step: str) -> None:
         """Like ``ensure_can_continue``, but a verification need not be alone."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import shlex
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
@@ -15,7 +16,7 @@ from metalk8s_expand.platform.clock import Clock, Pending, Wait, poll_until
 from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.errors import DeadlineError, SettingsError, UnreachableError
-from metalk8s_expand.platform.hints import Hint
+from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.parsing.addresses import parse_address
 from metalk8s_expand.platform.salt import job_cache
 from metalk8s_expand.platform.salt.keys import Keys
@@ -43,6 +44,8 @@ MAX_PREFETCH_MINIONS = 100
 PREFETCH_REQUEST_TIMEOUT_S = 1
 # Salt's client wraps all errors in one class, so only the text identifies a timeout.
 REQUEST_TIMEOUT = "Salt request timed out"
+# Part of the error with which such a minion rejects a job.
+BLACKOUT = "Minion in blackout mode"
 
 Result = TypeVar("Result")
 
@@ -52,6 +55,7 @@ class Silence(StrEnum):
 
     NO_KEY = "the master has no accepted key of its minion"
     NO_RESPONSE = "its minion does not answer the master"
+    BLACKOUT = "its minion is in blackout mode, and rejects jobs"
 
 
 class RetryPolicy:
@@ -290,26 +294,34 @@ def _build_publish_error(
 
 
 def find_unreachable_minions(minions: Minions, names: Sequence[str]) -> dict[str, Silence]:
-    """Ping these minions, and map the name of each unreachable one to the reason.
+    """Ping these minions up to twice, and map the name of each unreachable one to the reason.
 
+    They are pinged in batches, and a batch takes about ten seconds if one of its minions is down.
     Raises UnreachableError if the master cannot publish a job.
     """
     accepted = minions.accepted(names)
+    remaining = [name for name in names if name in accepted]
+    returns: dict[str, Any] = {}
+    for _ in range(MAX_PING_ATTEMPTS):
+        for start in range(0, len(remaining), BATCH_SIZE):
+            returns.update(minions.run_job(remaining[start : start + BATCH_SIZE], PING, []))
+        remaining = [name for name in remaining if returns.get(name) is not True]
     reasons = {name: Silence.NO_KEY for name in names if name not in accepted}
-    unresponsive = find_unresponsive_minions(minions, [name for name in names if name in accepted])
-    return {**reasons, **dict.fromkeys(unresponsive, Silence.NO_RESPONSE)}
+    for name in remaining:
+        is_blacked_out = BLACKOUT in str(returns.get(name))
+        reasons[name] = Silence.BLACKOUT if is_blacked_out else Silence.NO_RESPONSE
+    return reasons
 
 
 def find_unresponsive_minions(minions: Minions, names: Sequence[str]) -> list[str]:
-    """Return the names of the minions that respond to neither of two pings.
+    """Return the names of the minions that cannot run a job, for whichever reason."""
+    return list(find_unreachable_minions(minions, names))
 
-    The minions should have accepted keys. They are pinged in batches, and a batch takes about ten
-    seconds if one of its minions is down.
-    """
-    unresponsive = list(names)
-    for _ in range(MAX_PING_ATTEMPTS):
-        returns: dict[str, Any] = {}
-        for start in range(0, len(unresponsive), BATCH_SIZE):
-            returns.update(minions.run_job(unresponsive[start : start + BATCH_SIZE], PING, []))
-        unresponsive = [name for name in unresponsive if returns.get(name) is not True]
-    return unresponsive
+
+def advise_on_blackout(names: Sequence[str]) -> Hint:
+    command = Command(f"salt --list {shlex.quote(','.join(names))} saltutil.refresh_pillar")
+    return Hint(
+        f"set minion_blackout to false in the pillar or the grains of {format_names(names)};"
+        " then, on the Salt master: ",
+        command,
+    )

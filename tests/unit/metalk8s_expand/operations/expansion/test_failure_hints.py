@@ -41,6 +41,8 @@ def fail_on(minion: str, states: dict[str, Any]) -> dict[str, Any]:
         ("Disk Requirements:\n At least 38MB more space needed on the /usr filesystem.", "free space in /usr on w-1, or enlarge that file system"),
         ("Problem: nothing provides container-selinux needed by containerd", "dnf repolist --all"),
         ("All matches were filtered out by exclude filtering for argument: kubelet\nError: Unable to find a match: kubelet", "/etc/dnf /etc/yum.repos.d"),
+        ("package a-1 is filtered out by modular filtering\n - package a-2 is filtered out by exclude filtering", "/etc/dnf /etc/yum.repos.d"),
+        ("Error: No available modular metadata for modular package", "dnf module list"),
         ("Error: Unable to find a match: kubelet-1.34.3", "dnf install --assumeno kubelet-1.34.3"),
         ("[Errno 30] Read-only file system: '/etc/kubernetes'", "dmesg --level=err,crit"),
         ("Failed to pull image", "--selector=app=repositories"),
@@ -163,3 +165,9 @@ def test_environment_of_a_missing_program_is_not_quoted() -> None:
     [problem], _ = explain_failure(orchestrate(failed(comment)), "w-1", "7", TRAITS.failure_rules)
 
     assert problem.text.endswith("'xfs_info', reason: not found")
+
+
+def test_other_minion_in_blackout() -> None:
+    returns = {"w-1": True, "w-2": "ERROR executing 'mine.update': Minion in blackout mode. Set"}
+    state = failed("Running function mine.update failed on minions: w-2", changes={"ret": returns})
+    assert read_hint(orchestrate(state)).endswith("salt --list w-2 saltutil.refresh_pillar")

@@ -21,8 +21,9 @@ from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.minions import (
+    Silence,
+    advise_on_blackout,
     find_unreachable_minions,
-    find_unresponsive_minions,
 )
 
 
@@ -36,33 +37,53 @@ def check_ca_minion(
     reasons = find_unreachable_minions(cluster.minions(), [ca_minion])
     if not reasons:
         return None
+    hint: Text = join_hints(format_minion_hints(settings.nodes, [ca_minion]))
+    if reasons[ca_minion] is Silence.BLACKOUT:
+        hint = advise_on_blackout([ca_minion])
     return UnreachableError(
         "cannot reach the CA minion, which signs the certificates of new nodes, so nothing was"
         " started",
         code="ca-minion-unreachable",
         problems=[to_problem(Hint(f"minion {ca_minion}: ", reason)) for reason in reasons.values()],
-        hint=join_hints(format_minion_hints(settings.nodes, [ca_minion])),
+        hint=hint,
     )
 
 
 def describe_unresponsive_minions(
     cluster: ClusterContext, snapshot: ClusterSnapshot, settings: Settings, plan: Plan
 ) -> list[Problem]:
-    """Return a warning if minions outside the plan do not respond, which slows deployments down."""
+    """Warn about the minions that delay a deployment's jobs for all minions, or reject them."""
     if not plan.deploying:
         return []
     minions = cluster.minions()
     planned_names = {node_plan.name for node_plan in plan.nodes}
     try:
         other_minions = sorted(minions.accepted() - planned_names - {snapshot.removed})
-        unresponsive = find_unresponsive_minions(minions, other_minions)
+        reasons = find_unreachable_minions(minions, other_minions)
     except ExpandError as error:
         return [to_problem(f"cannot check whether all minions respond: {error.message}")]
+    unresponsive = [name for name in reasons if reasons[name] is not Silence.BLACKOUT]
+    targets_all = any(node_plan.traits.waits_for_all_minions for node_plan in plan.nodes)
+    blacked_out = [name for name in reasons if reasons[name] is Silence.BLACKOUT]
+    blacked_out += [
+        node_plan.name
+        for node_plan in plan.nodes
+        if any(problem.code == "minion-blackout" for problem in node_plan.problems)
+    ]
+    warnings = []
+    if blacked_out and targets_all:
+        # This is no refusal, because minion_blackout_whitelist may list that function.
+        message = Hint(
+            "each deployment fails if a minion rejects mine.update, and these are in blackout"
+            f" mode: {format_first_names(blacked_out)}; ",
+            advise_on_blackout(blacked_out[:MAX_MINIONS_PER_HINT]),
+        )
+        warnings.append(Problem("minion-blackout", message))
     if not unresponsive:
-        return []
+        return warnings
 
     impact = "which does not stop the run"
-    if any(node_plan.traits.waits_for_all_minions for node_plan in plan.nodes):
+    if targets_all:
         # Salt first waits for a response, and then for a sign that the job is still running.
         delay_s = sum(int(cluster.opts.get(key) or 0) for key in ("timeout", "gather_job_timeout"))
         impact += f", but the deployment of each node waits {delay_s} s or more for them"
@@ -73,7 +94,8 @@ def describe_unresponsive_minions(
     if prepared:
         advice.append(_advise_on_prepared_hosts(list(prepared)[:MAX_MINIONS_PER_HINT]))
     names = format_first_names(unresponsive)
-    return [to_problem(join_hints([f"these minions do not respond, {impact}: {names}", *advice]))]
+    message = join_hints([f"these minions do not respond, {impact}: {names}", *advice])
+    return [*warnings, to_problem(message)]
 
 
 def _advise_on_prepared_hosts(names: Sequence[str]) -> Hint:

@@ -32,7 +32,11 @@ from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Text
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
-from metalk8s_expand.platform.salt.minions import find_unreachable_minions
+from metalk8s_expand.platform.salt.minions import (
+    Silence,
+    advise_on_blackout,
+    find_unreachable_minions,
+)
 from metalk8s_expand.platform.salt.states import orchestration_result
 from metalk8s_expand.runs.journal.record import JournalRecord
 
@@ -138,6 +142,15 @@ def diagnose_nodes(
         )
         if node.name in hosts:
             condition = _add_host_diagnosis(cluster, node, condition, hosts[node.name], members)
+        if condition.reconnect_reason is Silence.BLACKOUT:
+            # A restart would not end it, and it may be deliberate.
+            blackout = Problem("minion-blackout", Silence.BLACKOUT.value, node.name)
+            condition = replace(
+                condition,
+                problems=(*condition.problems, blackout),
+                reconnect_reason=None,
+                hint=condition.hint or advise_on_blackout([node.name]),
+            )
         conditions[node.name] = condition
     return conditions
 

@@ -21,7 +21,11 @@ from metalk8s_expand.platform.clock import Wait, wait_until
 from metalk8s_expand.platform.errors import ConflictError, DeadlineError, DeployError, ExpandError
 from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.problems import Problem
-from metalk8s_expand.platform.salt.minions import find_unresponsive_minions
+from metalk8s_expand.platform.salt.minions import (
+    Silence,
+    advise_on_blackout,
+    find_unreachable_minions,
+)
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.steps import StepName
@@ -85,10 +89,11 @@ def fail_lost_nodes(expansion: Expansion, plan: Plan) -> None:
         # A node that has recovered by itself may have done so without its minion.
         recovered = [each.name for each in plan.nodes if each.only_waits]
         recovered = [name for name in recovered if not expansion.is_unsuccessful(name)]
-        for name in find_unresponsive_minions(run.cluster.minions(), recovered):
-            silent.setdefault(
-                name, Problem("minion-unresponsive", "its minion does not respond", name)
-            )
+        for name, reason in find_unreachable_minions(run.cluster.minions(), recovered).items():
+            problem = Problem("minion-unresponsive", "its minion does not respond", name)
+            if reason is Silence.BLACKOUT:
+                problem = Problem("minion-blackout", reason.value, name)
+            silent.setdefault(name, problem)
         wait = Wait("the nodes to be healthy", RENEWAL_TIMEOUT_S, POLL_INTERVAL_S)
         try:
             wait_until(wait, find_problems, run.clock)
@@ -116,11 +121,14 @@ def _explain_loss(
     problems += find_member_problems(node, snapshot.members or ())
     if not problems:
         return None
+    hint = Hint("check that its host is running, and then: ", node.command())
+    if problems[0].code == "minion-blackout":
+        hint = advise_on_blackout([node.name])
     return DeployError(
         "the node was healthy, but no longer is at the end of the run",
         code="node-unhealthy",
         problems=problems,
-        hint=Hint("check that its host is running, and then: ", node.command()),
+        hint=hint,
         log=verification.LOG_LOCATION,
     )
 
