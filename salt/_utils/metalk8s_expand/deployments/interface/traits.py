@@ -5,7 +5,7 @@ A deployment describes itself with this data. The expansion plans and acts on it
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypedDict
 
@@ -77,6 +77,8 @@ class Adjustments:
     timeouts: Mapping[str, int] = field(default_factory=dict)
     # IDs of the states that use salt-ssh.
     over_ssh: tuple[str, ...] = ()
+    # IDs of the states that update the mine of every minion.
+    mine_updates: tuple[str, ...] = ()
     # None if the host cannot be prepared ahead of its deployment.
     preparation: PreparationStates | None = None
     # Whether the saltenv has its own SLS for the prepare step, which works for any registered node.
@@ -95,7 +97,9 @@ class Adjustments:
         replaced_states = {VERIFY_DAEMON_SETS: self.skipped, RESTART_COREDNS: self.deferred}
         return tuple(work for work, states in replaced_states.items() if states)
 
-    def build_overrides(self, is_prepared: bool) -> dict[str, dict[str, object]]:
+    def build_overrides(
+        self, is_prepared: bool, blacked_out: Sequence[str] = ()
+    ) -> dict[str, dict[str, object]]:
         """Return the arguments that replace those of the states, by state ID."""
         overrides: dict[str, dict[str, object]] = {}
         if is_prepared and self.preparation:
@@ -105,6 +109,12 @@ class Adjustments:
         for state_id in self.over_ssh:
             # After a failure, the later states would wait minutes for a minion that is not there.
             overrides.setdefault(state_id, {})["failhard"] = True
+        for state_id in self.mine_updates if blacked_out else ():
+            # Such a minion keeps its entry in the mine, as one that is down does. Salt's
+            # fail_minions would not excuse the exit code with which it rejects the job.
+            overrides.setdefault(state_id, {}).update(
+                tgt=f"* and not L@{','.join(blacked_out)}", tgt_type="compound"
+            )
         return overrides
 
     def as_dict(self) -> AdjustmentsData:

@@ -35,6 +35,7 @@ from metalk8s_expand.platform.clock import Task, Wait, poll_problems
 from metalk8s_expand.platform.errors import QuorumError
 from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.salt.minions import BLACKOUT_CODE
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, PREPARATION
 from metalk8s_expand.platform.salt.states.no_op_states import OVERRIDES_KEY
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
@@ -185,7 +186,10 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     yield from expansion.hosts.ensure_only_host(node, StepName.DEPLOY, is_prepared)
     expansion.run.ensure_alone()
     _set_up_salt_ssh(expansion, node)
-    if overrides := adjustments.build_overrides(is_prepared):
+    blacked_out = [
+        each.node for each in expansion.notes if each.code == BLACKOUT_CODE and each.node
+    ]
+    if overrides := adjustments.build_overrides(is_prepared, blacked_out):
         options[OVERRIDES_KEY] = overrides
     if is_prepared and (preparation := adjustments.preparation):
         no_ops += preparation.repeated

@@ -46,6 +46,7 @@ PREFETCH_REQUEST_TIMEOUT_S = 1
 REQUEST_TIMEOUT = "Salt request timed out"
 # Part of the error with which such a minion rejects a job.
 BLACKOUT = "Minion in blackout mode"
+BLACKOUT_CODE = "minion-blackout"
 
 Result = TypeVar("Result")
 

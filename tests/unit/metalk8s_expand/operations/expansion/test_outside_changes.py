@@ -1,7 +1,10 @@
 """A run recognizes what an operator has done to a minion or a member, and names the repair."""
 
 import pytest
+from salt.config import DEFAULT_MASTER_OPTS
+from salt.utils.minions import CkMinions
 
+from metalk8s_expand.platform.salt.states.no_op_states import OVERRIDES_KEY
 from tests.results import error_of
 from tests.simulation.cluster import Cluster
 
@@ -23,8 +26,24 @@ def test_minion_in_blackout_does_not_count_as_down(site, selection):
 
     [warning] = site.expand(selection, dry_run=True)["warning_details"]
 
-    assert warning["code"] == "minion-blackout"
-    assert warning["commands"] == ["salt --list w-1 saltutil.refresh_pillar"]
+    assert (warning["code"], warning["node"]) == ("minion-blackout", "w-1")
+
+
+def test_deployment_leaves_a_minion_in_blackout_out_of_the_mine_update(site, tmp_path):
+    site.add("w-1")
+    site.declare("w-2")
+    site.minions.answers["w-1", "test.ping"] = BLACKOUT
+    keys = tmp_path / "keys" / "minions"
+    keys.mkdir(parents=True)
+    for name in ("boot", "w-1", "w-2"):
+        (keys / name).touch()
+    master = {**DEFAULT_MASTER_OPTS, "pki_dir": str(keys.parent), "cachedir": str(tmp_path)}
+
+    assert site.expand("w-2")["retcode"] == 0
+
+    state = site.deployments[-1].options[OVERRIDES_KEY]["Refresh the mine"]
+    targets = CkMinions(master).check_minions(state["tgt"], state["tgt_type"])
+    assert sorted(targets["minions"]) == ["boot", "w-2"]
 
 
 def test_minion_in_blackout_is_not_restarted(site):

@@ -133,6 +133,19 @@ def find_ssh_states(states: States, node: str) -> list[str]:
     ]
 
 
+def find_mine_updates(states: States) -> list[str]:
+    """Return the IDs of the states that update the mine of every minion."""
+    return [
+        state_id
+        for state_id, state in states.items()
+        if [
+            (function, each.get("name", state_id), each.get("tgt"))
+            for function, each in list_declarations(state)
+        ]
+        == [("salt.function", "mine.update", "*")]
+    ]
+
+
 def find_short_timeouts(states: States, node: str) -> list[str]:
     """Return the IDs of the states that would give up too early on a job of this node."""
     return [

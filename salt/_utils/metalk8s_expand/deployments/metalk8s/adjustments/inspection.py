@@ -70,6 +70,7 @@ class Inspection:
     short_timeouts: tuple[str, ...] = ()
     # The IDs of the states that use salt-ssh.
     over_ssh: tuple[str, ...] = ()
+    mine_updates: tuple[str, ...] = ()
     # None if the host cannot be prepared beforehand.
     preparation: PreparationStates | None = None
     # Whether the deployment may still kill the controller managers, despite the adjustments.
@@ -126,6 +127,7 @@ def plan_adjustments(
                 registration=_insert_name(inspection.registration, node),
                 timeouts=dict.fromkeys(short_timeouts, host_states.JOB_TIMEOUT_S),
                 over_ssh=_insert_name(inspection.over_ssh, node),
+                mine_updates=_insert_name(inspection.mine_updates, node),
                 preparation=preparation,
                 inspection_error=inspection.reason if inspection.has_failed else "",
             )
@@ -273,6 +275,7 @@ class _Inspector:
             registration=registration,
             short_timeouts=tuple(host_states.find_short_timeouts(variants[0], SAMPLE_NAME)),
             over_ssh=tuple(host_states.find_ssh_states(variants[0], SAMPLE_NAME)),
+            mine_updates=tuple(host_states.find_mine_updates(variants[0])),
             preparation=self._find_preparation(*variants),
             kills_controller_manager=bool(kills),
             restarts_dns=bool(restarts),

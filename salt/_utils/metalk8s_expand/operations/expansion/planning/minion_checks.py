@@ -19,8 +19,9 @@ from metalk8s_expand.platform.errors import ExpandError, UnreachableError
 from metalk8s_expand.platform.hints import Command, Hint, Text, build_command, join_hints
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
 from metalk8s_expand.platform.salt.minions import (
+    BLACKOUT_CODE,
     Silence,
     advise_on_blackout,
     find_unreachable_minions,
@@ -68,17 +69,10 @@ def describe_unresponsive_minions(
     blacked_out += [
         node_plan.name
         for node_plan in plan.nodes
-        if any(problem.code == "minion-blackout" for problem in node_plan.problems)
+        if any(problem.code == BLACKOUT_CODE for problem in node_plan.problems)
     ]
-    warnings = []
-    if blacked_out and targets_all:
-        # This is no refusal, because minion_blackout_whitelist may list that function.
-        message = Hint(
-            "each deployment fails if a minion rejects mine.update, and these are in blackout"
-            f" mode: {format_first_names(blacked_out)}; ",
-            advise_on_blackout(blacked_out[:MAX_MINIONS_PER_HINT]),
-        )
-        warnings.append(Problem("minion-blackout", message))
+    notice = "its minion is in blackout mode, so deployments cannot update its entry in the mine"
+    warnings = [label_with_node(BLACKOUT_CODE, name, notice) for name in blacked_out if targets_all]
     if not unresponsive:
         return warnings
 

@@ -33,6 +33,7 @@ from metalk8s_expand.platform.hints import Text
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.minions import (
+    BLACKOUT_CODE,
     Silence,
     advise_on_blackout,
     find_unreachable_minions,
@@ -144,7 +145,7 @@ def diagnose_nodes(
             condition = _add_host_diagnosis(cluster, node, condition, hosts[node.name], members)
         if condition.reconnect_reason is Silence.BLACKOUT:
             # A restart would not end it, and it may be deliberate.
-            blackout = Problem("minion-blackout", Silence.BLACKOUT.value, node.name)
+            blackout = Problem(BLACKOUT_CODE, Silence.BLACKOUT.value, node.name)
             condition = replace(
                 condition,
                 problems=(*condition.problems, blackout),

@@ -22,6 +22,7 @@ from metalk8s_expand.platform.errors import ConflictError, DeadlineError, Deploy
 from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.minions import (
+    BLACKOUT_CODE,
     Silence,
     advise_on_blackout,
     find_unreachable_minions,
@@ -92,7 +93,7 @@ def fail_lost_nodes(expansion: Expansion, plan: Plan) -> None:
         for name, reason in find_unreachable_minions(run.cluster.minions(), recovered).items():
             problem = Problem("minion-unresponsive", "its minion does not respond", name)
             if reason is Silence.BLACKOUT:
-                problem = Problem("minion-blackout", reason.value, name)
+                problem = Problem(BLACKOUT_CODE, reason.value, name)
             silent.setdefault(name, problem)
         wait = Wait("the nodes to be healthy", RENEWAL_TIMEOUT_S, POLL_INTERVAL_S)
         try:
@@ -122,7 +123,7 @@ def _explain_loss(
     if not problems:
         return None
     hint = Hint("check that its host is running, and then: ", node.command())
-    if problems[0].code == "minion-blackout":
+    if problems[0].code == BLACKOUT_CODE:
         hint = advise_on_blackout([node.name])
     return DeployError(
         "the node was healthy, but no longer is at the end of the run",
