@@ -39,7 +39,6 @@ API_VERSIONS = ("metalk8s.scality.com/v1alpha2", "metalk8s.scality.com/v1alpha3"
 # What MetalK8s uses if the BootstrapConfiguration does not set these.
 DEFAULT_NETWORKS = {POD: "10.233.0.0/16", SERVICE: "10.96.0.0/12"}
 DEFAULT_MTU = "1460"
-# The user name and password in a proxy URL.
 
 
 class SourcedValueData(TypedDict):

@@ -15,7 +15,7 @@ from metalk8s_expand.platform.errors import InvalidField, SettingsError
 from metalk8s_expand.platform.hints import Hint, Text, build_command
 from metalk8s_expand.platform.parsing.suggestions import join_names, suggest, suggest_names
 from metalk8s_expand.platform.remote.redact_logs import REDACTED
-from metalk8s_expand.platform.sanitize import sanitize
+from metalk8s_expand.platform.sanitize import redact_json
 
 NODES = "nodes"
 PROFILES = "profiles"
@@ -153,7 +153,7 @@ def split_names(
             # Salt parses ``0012`` as 12, which may be the name of another node.
             message = "is a number or a boolean to Salt, not a name"
             problems.append(InvalidField(key, value, message, _QUOTING_HINT))
-        elif not isinstance(value, str) or REDACTED in sanitize(value, len(value)):
+        elif not isinstance(value, str) or REDACTED in redact_json(value):
             # Never split a pasted secret: its pieces could not be recognized and redacted.
             problems.append(InvalidField(key, value, "is not a name", f"write {syntax}"))
         else:

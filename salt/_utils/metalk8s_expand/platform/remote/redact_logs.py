@@ -32,10 +32,11 @@ _KEY_BODY = re.compile(r"(?:^|\s)(?:[A-Za-z0-9+/=]{16,}|(?:[A-Za-z0-9+/=]{4}){1,
 # A field holds a secret if its name ends in one of these words. ``secretName`` and ``token-ttl``
 # therefore do not match, and neither does sudo's NOPASSWD.
 _WORDS = (
-    r"(?P<password>passwords?|(?<!no)passwd|passphrase|pwd)|secrets?|tokens?|credentials?"
+    r"(?P<password>passwords?|(?<!no)passwd|passphrase|pwd|bindpw|_pass)"
+    r"|secrets?|tokens?|credentials?"
     r"|(?:api|access|private|secret|encryption|session)[-_]?keys?|access[-_]?key[-_]?id"
     r"|client[-_]key|client[-_]?(?:key|certificate)[-_]?data|certificate[-_]?authority[-_]?data"
-    r"|\.key"
+    r"|\.key|(?<=\")auth"
 )
 _HEADERS = "authorization|www-authenticate|cookie|x-auth-token|x-api-key|x-amz-security-token"
 _HAS_NAME = re.compile(f"{_WORDS}|{_HEADERS}")
@@ -83,9 +84,11 @@ _NAMED_RULES = [
         rf"(?P<kept>{_NAME}{_NAME_END}=\s*)(?!{_HARMLESS})\S+",
     )
 ]
-# In YAML and in Salt's output, a value may be on the following lines, which are indented further.
+# In YAML and in Salt's output, a value may be on the following lines, which are indented further
+# or are items of a list.
 _BLOCK = re.compile(
-    rf"^(?P<kept>(?P<indent> *)(?:- )?{_NAME}:)[ |>+-]*\r?(?:\n(?P=indent) .*)+",
+    rf"^(?P<kept>(?P<indent> *)(?P<item>- )?{_NAME}:)[ |>+-]*\r?"
+    r"(?:\n(?P=indent)(?(item)|-?) .*)+",
     re.IGNORECASE | re.MULTILINE,
 )
 
@@ -94,12 +97,15 @@ _BLOCK = re.compile(
 _CREDENTIAL_RULES = [
     re.compile(pattern)
     for pattern in (
-        # HTTP credentials outside of a header, but not "invalid bearer token".
-        r"\b(?P<kept>(?i:bearer|basic)[ \t]+)"
-        r"(?!\[left out\]|[A-Za-z][a-z]{0,13}(?![^\s,.:;\]\"]))\S+",
+        # HTTP credentials outside of a header, but not "invalid bearer token", nor the argument
+        # after a node or a profile with such a name.
+        r"(?<![\w,./-])(?P<kept>(?i:bearer|basic)[ \t]+)"
+        r"(?!\[left out\]|[a-z_]{1,30}=[^=\s]|[A-Za-z][a-z]{0,13}(?![^\s,.:;\]\"]))\S+",
         # The password in a URL, which may have any character. A port or a digest is none.
         r"(?P<kept>//[^\s:/\[]{0,200}:)(?![0-9]{1,5}[/\"',])"
         r"(?:[^\s/]{1,2000}|[^\s@]{1,200})(?=@(?!sha[0-9]+:))",
+        # What signs or authorizes a URL.
+        r"(?i)(?P<kept>[?&](?:auth|key|sig|[\w-]{0,20}signature)=)(?!\[left out\])[^\s&]+",
         # A token in place of a URL's user.
         r"(?P<kept>https?://)[^\s:/@]+(?=@[^\s@/]*(?![^\s/]))",
         # The same without a URL, and as an option of curl.

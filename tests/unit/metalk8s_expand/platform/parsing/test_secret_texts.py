@@ -23,7 +23,7 @@ SECRETS = st.text(
 NAMES = st.sampled_from(
     ["password", "PASSWORD", "db_password", "token", "id-token", "refresh-token", "secret", "clientSecret",
      "AWS_SECRET_ACCESS_KEY", "client-key-data", "client-certificate-data", "certificate-authority-data",
-     "api_key", "apiKey", "passphrase", "tls.key", "credentials"]
+     "api_key", "apiKey", "passphrase", "tls.key", "credentials", "bindPW"]
 )  # fmt: skip
 PREFIXES = st.sampled_from(
     ["", "  ", "2026-11-29T09:00:00+0000 w-1 kubelet[12]: ", "- ", "{", "x=1 "]
@@ -133,6 +133,9 @@ def test_rest_of_line_stays(line: str, shown: str) -> None:
         'MountVolume.SetUp failed for volume "kube-api-access": secretName default not found',
         "Unable to authenticate the request: x509: certificate signed by unknown authority",
         "[ERROR   ] Master has rejected our public key",
+        "salt-run metalk8s_expand.remove_node basic dry_run=True",
+        "salt-run metalk8s_expand.expand profiles=basic plan=0123456789ab",
+        "w-basic worker-node-12",
     ],
 )
 def test_ordinary_line_stays(line: str) -> None:
@@ -150,6 +153,10 @@ def encode(seed: str) -> str:
         "https://ops:Qx7/9zK@mirror/a",
         "https://Qx79zK@mirror/a",
         "https://mirror/a?access_token=Qx79zK",
+        "https://mirror/a?auth=Qx7&X-Amz-Signature=9zK",
+        '{"auths":{"registry":{"auth":"Qx79zK"}}}',
+        "DB_PASS=Qx79zK",
+        "tokens:\n- Qx7\n- 9zK",
         "ops:Qx79zK@mirror",
         "curl -u ops:Qx79zK https://mirror",
         "keys:\n  - secret: |\n      Qx7\n      9zK",
