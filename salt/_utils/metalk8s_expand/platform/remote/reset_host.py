@@ -201,7 +201,7 @@ ETCD_SUBDIRECTORIES = (ETCD_DATA + "/member/wal", ETCD_DATA + "/member")
 # The names that the cluster puts into each directory. Nothing else shows that the target of a link
 # is ours alone, so a reset refuses one with any other entry.
 DIRECTORY_CONTENTS = {
-    ETCD_DATA: "member stale-*",
+    ETCD_DATA: "before-restore member restored stale-*",
     ETCD_DATA + "/member": "snap wal wal.tmp",
     ETCD_DATA + "/member/wal": "*.wal *.wal.broken [01].tmp",
     BACKUPS: "????????_??????.tar.gz",
@@ -214,8 +214,9 @@ DIRECTORY_CONTENTS = {
     " file_lists files proc roots",
     "/var/lib/calico": "bird_ready endpoint-status mtu nodename",
     MINION_KEYS: "minion.pem minion.pub minion_master.pub",
-    "/etc/kubernetes": "*.conf addons etcd kubelet.yaml manifests pki static-pods",
+    "/etc/kubernetes": "*.conf addons etcd kubelet.yaml manifests pki static-pods stopped",
 }
+NETWORK_FILE_SYSTEM = re.compile(r"nfs|cifs|smb|ceph|fuse\.(gluster|s3|ssh)|gfs|gpfs|lustre|ocfs")
 ETCD_CONFIG_DIRECTORY = "/etc/kubernetes/etcd"
 # The file in etcd's configuration directory that records the mount point of its data.
 MOUNT_RECORD_NAME = "data-mount"
@@ -467,17 +468,24 @@ def unescape_mount_path(path):
 
 
 def describe_mount(host: Host, path: str) -> str:
+    fields = find_mount(host, path)
+    if not fields:
+        return ""
+    # After a disk error, only the options of the file system itself say "ro".
+    options = f"{fields[-3]}, {fields[5]}, {fields[-1]}"
+    return f"it is on the mount {unescape_mount_path(fields[4])} ({options[:MAX_OUTPUT_LENGTH]})"
+
+
+def find_mount(host: Host, path: str) -> "list[str]":
+    """Return the fields of the row of mountinfo that a path is on, if there is one."""
     resolved_path = os.path.realpath(path) + "/"
-    description = ""
+    found = []
     # A later mount hides the earlier ones at and below its mount point.
     for row in host.read("/proc/self/mountinfo").splitlines():
-        fields = row.split()
-        point = unescape_mount_path(fields[4])
-        if resolved_path.startswith(ensure_root(host, point).rstrip("/") + "/"):
-            # After a disk error, only the options of the file system itself say "ro".
-            options = f"{fields[-3]}, {fields[5]}, {fields[-1]}"
-            description = f"it is on the mount {point} ({options[:MAX_OUTPUT_LENGTH]})"
-    return description
+        point = ensure_root(host, unescape_mount_path(row.split()[4]))
+        if resolved_path.startswith(point.rstrip("/") + "/"):
+            found = row.split()
+    return found
 
 
 def describe_flags(path):
@@ -681,18 +689,24 @@ def locate(host, path, mounts):
 
 
 def describe_shared_links(host, paths):
-    """Describe each of these paths that is a link to a directory with files of someone else."""
+    """Describe each of these paths that leads to a directory that may not be ours alone."""
     descriptions = []
     for path in paths:
-        if not is_directory_link(host, path):
-            continue
+        is_link = is_directory_link(host, path)
         target = os.path.realpath(host.add_root(path))
+        mount = find_mount(host, target) if is_link or path in DIRECTORY_CONTENTS else []
+        is_remote = mount and mount[4] != "/" and NETWORK_FILE_SYSTEM.match(mount[-3])
+        if not (is_link or (is_remote and os.path.isdir(target))):
+            continue
         try:
             names = set(os.listdir(target)) - {LOST_AND_FOUND}
-        except FileNotFoundError:
-            continue
         except OSError as error:
+            # If its disk is not mounted, the data would be back after the next boot.
             descriptions.append(f"{path} is a link to {target}: {error.strerror}")
+            continue
+        if names and is_remote:
+            # The files of other hosts would have the same names.
+            descriptions.append(f"{path} is on {mount[-3]}, which other hosts may share")
             continue
         for pattern in DIRECTORY_CONTENTS.get(path, "").split():
             names.difference_update(fnmatch.filter(names, pattern))

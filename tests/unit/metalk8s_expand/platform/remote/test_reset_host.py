@@ -179,6 +179,37 @@ def test_link_to_a_shared_directory_is_refused(node: HostFiles, path: str, mode:
     assert (response["changes"], node.files()) == ([], before)
 
 
+@pytest.mark.parametrize("point", ["/data", "/var/lib/metalk8s/backups"])
+def test_backups_on_a_network_file_system_are_refused(node: HostFiles, point: str) -> None:
+    node.write({**BACKUP, "/proc/self/mountinfo": f"36 35 0:50 / {point} rw - nfs4 nas:/x rw\n"})
+    if point == "/data":
+        move_behind_link(node, "/var/lib/metalk8s/backups")
+    before = node.files()
+
+    response = node.run_script()
+
+    assert [response["refused"]] == node.run_script(mode="look")["shared_links"]
+    assert node.files() == before
+
+
+def test_link_to_a_disk_that_is_not_mounted_is_refused(node: HostFiles) -> None:
+    move_behind_link(node, "/var/lib/etcd")
+    node.at("/data").rename(node.at("/unmounted"))
+
+    response = node.run_script()
+
+    assert [response["refused"]] == node.run_script(mode="look")["shared_links"]
+    assert response["changes"] == []
+
+
+def test_what_a_restore_has_set_aside_is_wiped_behind_a_link(node: HostFiles) -> None:
+    node.write({"/var/lib/etcd/before-restore/member/snap/db": "secret"})
+    move_behind_link(node, "/var/lib/etcd")
+
+    assert node.run_script()["refused"] == ""
+    assert list(node.at("/data").iterdir()) == []
+
+
 def test_file_that_arrives_behind_a_link_during_the_reset_stays(node: HostFiles) -> None:
     move_behind_link(node, "/var/lib/etcd/member")
 
