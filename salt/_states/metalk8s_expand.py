@@ -30,8 +30,8 @@ def expanded(name, dry_run=False, **kwargs):
     run fails or is rejected, the state fails with the reasons.
 
     name
-        A label, which selects nothing. If it consists of declared nodes, the state needs ``nodes``,
-        ``profiles`` or ``plan``.
+        A label, which selects nothing. If it lists declared nodes or profiles, the state needs
+        ``nodes``, ``profiles`` or ``plan``.
     dry_run
         Show what would be done, as test=True does.
     kwargs

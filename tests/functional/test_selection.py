@@ -119,7 +119,7 @@ def test_state_rejects_a_lost_argument(master, tmp_path, test) -> None:
 
 
 def test_state_that_is_named_after_nodes_needs_a_selection(master, tmp_path) -> None:
-    ambiguous = {name: {EXPANDED: []} for name in ("w-1", "W-1", "w-*", "w-1, w-2")}
+    ambiguous = {name: {EXPANDED: []} for name in ("w-1", "W-1", "w-*", "w-1, w-2", "w-1,typo")}
     ambiguous["Add it"] = {EXPANDED: [{"name": "w-2"}, {"max_parallel": 1}]}
     clear = {
         "w-2": {EXPANDED: [{"nodes": "w-2"}]},

@@ -156,9 +156,12 @@ def reject_ambiguous_label(opts: Mapping[str, Any], label: object) -> None:
     declared, _, _ = read_valid_declaration(opts)
     text = ",".join(map(str, label)) if isinstance(label, list) else str(label)
     words = split_names("name", text.lower(), "a label", [])
-    if words and all(match_names([word], declared.nodes) for word in words):
+    matches = [match_names([word], [*declared.nodes, *declared.profiles]) for word in words or ()]
+    # A list with a typo is still a list, but a sentence may well mention a name.
+    is_list = len(matches) == text.count(",") + 1
+    if words and (any if is_list else all)(matches):
         message = "looks like a selection, but is only a label"
-        hint = f"add the argument nodes: '{','.join(words)}', or rename the state to add all nodes"
+        hint = "add the argument nodes or profiles, or rename the state to add all nodes"
         problems = [InvalidField("name", label, message, hint)]
         settings.raise_problems(INVALID_ARGUMENTS_MESSAGE, problems, code="invalid-argument")
 
