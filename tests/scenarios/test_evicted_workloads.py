@@ -172,6 +172,78 @@ def test_workload_that_fails_after_the_drain_keeps_the_host(cluster):
     assert not cluster.machine("cp-1").is_wiped
 
 
+def test_workload_that_fails_while_another_is_waited_for_keeps_the_host(cluster):
+    sets = cluster.replica_sets
+    sets.start("shop", "w-1")
+    sets.start("slow", "w-1", fault="slow")
+
+    def crash():
+        sets.sets["shop"].fault = "no image"
+        sets.list_pods("shop")[0]["status"]["conditions"] = []
+
+    cluster.after(15, crash)
+    cluster.after(30, lambda: setattr(sets.sets["slow"], "fault", ""))
+
+    assert_stopped_intact(cluster, cluster.remove("w-1", drain_timeout_s=40))
+
+
+def test_repeated_replacement_waits_under_a_cordon_from_after_its_plan(cluster):
+    cluster.replica_sets.start("shop", "w-1", fault="no image")
+    cluster.declare("w-9")
+    cluster.when(lambda: "w-9" in cluster.kube.nodes_by_name, lambda: cluster.cordon("w-1"))
+
+    for _ in range(2):
+        assert_stopped_intact(cluster, cluster.run("replace_node w-1 new=w-9 drain_timeout_s=20"))
+
+
+def test_replica_set_without_its_deployment_is_waited_for(cluster):
+    sets = cluster.replica_sets
+    template = sets.start("shop-abc", "w-1", fault="no image")["spec"]["template"]
+    for each in (template, *sets.list_pods("shop-abc")):
+        each["metadata"]["labels"]["pod-template-hash"] = "abc"
+
+    assert_stopped_intact(cluster, cluster.remove("w-1", drain_timeout_s=20))
+
+
+def test_victim_of_a_pod_that_was_not_ready_is_waited_for(cluster):
+    sets = cluster.replica_sets
+    sets.start("batch", "cp-1")
+    sets.start("shop", "w-1", fault="slow")
+    sets.list_pods("shop")[0]["status"]["conditions"] = []
+    cluster.when(
+        lambda: cluster.nodes_with("pod evicted"),
+        lambda: setattr(sets.sets["shop"], "preempts", "batch"),
+    )
+
+    report = cluster.remove("w-1", drain_timeout_s=20)
+
+    assert_stopped_intact(cluster, report)
+    assert list_unrecovered(report) == ["batch"]
+
+
+def test_data_of_an_unforeseen_victim_is_named(cluster):
+    sets = cluster.replica_sets
+    sets.start("batch", "cp-1", volumes=[EMPTY])
+    sets.start("shop", "w-1")
+    sets.sets["shop"].preempts = "batch"
+    cluster.after(30, sets.repair)
+
+    report = cluster.remove("w-1")
+
+    assert [loss["name"] for loss in report["accepted_losses"]] == ["ns/batch:data"]
+
+
+def test_eviction_that_a_job_has_counted_is_not_counted_again(cluster):
+    cluster.add("w-2")
+    job = cluster.replica_sets.start("job", "w-1", "w-2", kind="Job", group="batch", plural="jobs")
+    job["spec"].update(backoffLimit=2, parallelism=2)
+    status = job["status"] = Counter()
+    cluster.kube.on_eviction = lambda name: status.update(failed=name.startswith("job"))
+
+    assert cluster.remove("w-1,w-2", max_parallel=1, drain_timeout_s=20)["retcode"] == 0
+    assert status["failed"] == 2
+
+
 def test_replica_that_a_budget_has_waited_for_counts(cluster):
     cluster.replica_sets.start("shop", "w-1", "cp-1", fault="no room")
     sibling = cluster.kube.pods_by_name["shop-2"]
@@ -258,6 +330,20 @@ def test_old_node_stays_intact_if_its_successor_dies_during_the_drain(operator, 
     )
 
     report = operator.execute(f"replace_node {old} new={new} drain_timeout_s=20").report
+
+    assert read_error(report)["code"] == "replacement-not-ready"
+    assert not select_destructive(cluster.events)
+
+
+def test_etcd_node_keeps_its_member_if_its_successor_dies_during_the_drain(cluster):
+    for name in ("w-5", "w-9"):
+        cluster.declare(name)
+        cluster.declare_like(name, name, roles=["etcd"], profile=None)
+    cluster.expand("w-5")
+    cluster.replica_sets.start("shop", "w-5")
+    cluster.when(lambda: cluster.nodes_with("pod evicted"), lambda: cluster.power_off("w-9"))
+
+    report = cluster.run("replace_node w-5 new=w-9 drain_timeout_s=20")
 
     assert read_error(report)["code"] == "replacement-not-ready"
     assert not select_destructive(cluster.events)

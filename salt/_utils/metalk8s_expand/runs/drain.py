@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -97,10 +98,8 @@ class Drain:
         disturbances = self.run.workloads.disturbances
         if self.node not in disturbances:
             earlier = recovery_rules.load_disturbance(self.departure.node)
-            disturbances[self.node] = earlier or Disturbance(
-                self.run.clock.now() - MAX_CLOCK_SKEW_S,
-                cordon.describe_external_cordon(self.departure.node),
-            )
+            started = self.run.clock.now() - MAX_CLOCK_SKEW_S
+            disturbances[self.node] = earlier or Disturbance(started)
         return disturbances[self.node]
 
     def list_pods(self) -> list[PodObject]:
@@ -153,13 +152,14 @@ class Drain:
             nonlocal waiting, reasons
             run.ensure_not_stopped()
             reasons = self._find_shortages(waiting)
-            waiting = {owner: waiting[owner] for owner in reasons}
-            # A Pod that is Ready has preempted all that it is going to.
-            if not waiting and self.disturbance.workloads:
+            if not reasons and self.disturbance.workloads:
+                # A Pod that is Ready has preempted all that it is going to.
                 with run.keep_alive():
-                    events = recovery.list_preemptions(run.cluster.kube, run.clock)
-                    waiting = recovery.add_victims(run.cluster.kube, self.disturbance, events)
-                reasons = self._find_shortages(waiting)
+                    run.workloads.add_victims(run.cluster.kube, [self.node], run.clock)
+                # What has recovered at an earlier poll may have failed since.
+                if waiting != self.disturbance.awaited:
+                    reasons = self._find_shortages(self.disturbance.awaited)
+            waiting = {owner: self.disturbance.workloads[owner] for owner in reasons}
             self.save()
             if not reasons:
                 return None
@@ -188,6 +188,10 @@ class Drain:
     def save(self, is_finished: bool = False) -> None:
         """Store the disturbance on the Node. A Node that stays needs ``is_finished`` at the end."""
         has_content = self.disturbance.workloads and not is_finished
+        if has_content and self._saved is None:
+            # Someone may have cordoned the Node since the plan.
+            node_obj = self.run.cluster.kube.node(self.node)
+            self.disturbance.cordoned_by = cordon.describe_external_cordon(node_obj or {})
         value = self.disturbance.serialize() if has_content else None
         if value != self._saved:
             patch = {"metadata": {"annotations": {recovery_rules.DISTURBANCE_ANNOTATION: value}}}
@@ -202,8 +206,8 @@ class Drain:
         if self.consent.approved is not None:
             arguments["dry_run"] = True
         return Hint(
-            "the node stays cordoned and intact; fix the cause and run the same command again; or,"
-            " to keep the node as it was after all: ",
+            "the node stays cordoned, and its host keeps its data; fix the cause and run the same"
+            " command again; or, to keep the node after all: ",
             self.way_back,
             "; or accept the loss: ",
             self.run.build_command(**arguments),
@@ -288,6 +292,8 @@ class _Evictor:
         self._held: dict[str, str] = {}
         # The Jobs that may finish first, because their eviction would be a loss.
         self._awaited: dict[str, list[Loss]] = {}
+        # This drain's share of ``WorkloadWatch.evictions``.
+        self._counted: Counter[Owner] = Counter()
         # The requests that have not all completed yet.
         self._evictions: Evictions | None = None
         # Why the last eviction of a Pod was rejected, by UID.
@@ -352,6 +358,7 @@ class _Evictor:
 
     def stop(self) -> None:
         """Cancel the requests that have not been sent."""
+        self._run.workloads.evictions -= self._counted
         if not self._evictions:
             return
         self._evictions.close()
@@ -411,7 +418,9 @@ class _Evictor:
             if not drain.consent.covers(loss):
                 self._awaited.setdefault(loss.subject, []).append(loss)
         active = [pod for pod in pods if not drain_rules.has_finished(pod)]
-        watch.evictions.update(get_workload(pod) for pod in active if not self._list_awaited(pod))
+        counted = Counter(get_workload(pod) for pod in active if not self._list_awaited(pod))
+        watch.evictions += counted
+        self._counted += counted
 
     def _record_workloads(self, pods: Sequence[PodObject]) -> None:
         """Count before each attempt: a budget holds a Pod back until its workload has improved."""

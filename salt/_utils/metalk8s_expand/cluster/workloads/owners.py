@@ -35,7 +35,20 @@ def read_owner(kube: Kube, owner: Owner) -> JsonObject | None:
     if not found:
         return {}
     [obj] = found
+    if obj is None and (owner.api_version, owner.kind) == ("apps/v1", "Deployment"):
+        obj = _find_orphan(kube, owner)
     return None if "deletionTimestamp" in get_metadata(obj or {}) else obj
+
+
+def _find_orphan(kube: Kube, deployment: Owner) -> JsonObject | None:
+    """Return the ReplicaSet that ``kubectl delete --cascade=orphan`` has left running."""
+    path = f"/apis/apps/v1/namespaces/{deployment.namespace}/replicasets"
+    for each in read_if_allowed(lambda: kube.list_all(path, {"resourceVersion": "0"})) or ():
+        metadata = get_metadata(each)
+        is_orphan = metadata["name"].rpartition("-")[0] == deployment.name
+        if is_orphan and not metadata.get("ownerReferences") and get_spec(each).get("replicas"):
+            return each
+    return None
 
 
 def _locate(kube: Kube, owner: Owner) -> str | None:

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 from metalk8s_expand.cluster.nodes import drain_rules
 from metalk8s_expand.cluster.nodes.drain_rules import Owner, get_pod_identity, get_workload
 from metalk8s_expand.cluster.nodes.termination import is_terminating
 from metalk8s_expand.cluster.workloads import owners, recovery_rules
+from metalk8s_expand.cluster.workloads.loss_rules import find_pod_losses
 from metalk8s_expand.cluster.workloads.losses import Loss, LossKey, format_scope
 from metalk8s_expand.cluster.workloads.recovery_rules import Baseline, Disturbance, is_working
 from metalk8s_expand.cluster.workloads.replicas import is_up
@@ -38,6 +39,7 @@ class WorkloadWatch:
     recovering: set[str] = field(default_factory=set)
     # The workloads for which a drain has waited in vain.
     stalled: set[Owner] = field(default_factory=set)
+    # The evictions that are under way. A Job's status counts those of a drain that has ended.
     evictions: Counter[Owner] = field(default_factory=Counter)
     accepted: dict[LossKey, Loss] = field(default_factory=dict)
     _given_up: set[str] = field(default_factory=set)
@@ -66,11 +68,11 @@ class WorkloadWatch:
         A count is never lowered. Raises UnreachableError if a workload has none at all.
         """
         recorded = self.disturbances.setdefault(node, disturbance).workloads
-        groups = {
-            owner: group
-            for owner, group in drain_rules.group_by_owner(pods).items()
-            if is_dead or any(map(is_up, group))
-        }
+        groups = drain_rules.group_by_owner(pods)
+        for owner in [each for each in groups if not (is_dead or any(map(is_up, groups[each])))]:
+            # Nothing waits for it, but its next Pod may preempt others.
+            recorded.setdefault(owner, Baseline("", 0, is_awaited=False))
+            del groups[owner]
         # A slow API server only gets the first requests.
         ordered = sorted(groups, key=recorded.__contains__)
         objects = owners.request_each(partial(owners.read_owner, kube), ordered, clock)
@@ -95,19 +97,31 @@ class WorkloadWatch:
             if owner not in recorded and objects.get(owner, {}) is not None:
                 raise UnreachableError(f"cannot count the Ready Pods of {owner}")
 
+    def add_victims(self, kube: Kube, nodes: Collection[str], clock: Clock) -> None:
+        """Also watch the workloads that have given way to the Pods from these nodes.
+
+        A victim is gone within moments, so only the scheduler's event shows it. It is too late to
+        ask for consent, but the report must name what it has lost.
+        """
+        events = read_latest_events(kube, "", "reason=Preempted", clock.now()) if nodes else []
+        for node in nodes:
+            for victim in _add_victims(kube, self.disturbances[node], events):
+                self.accept(
+                    replace(loss, detail="its Pod was preempted", needs_consent=False)
+                    for loss in find_pod_losses(node, victim)
+                )
+
     def list_unrecovered(
         self, kube: Kube, clock: Clock
     ) -> list[recovery_rules.UnrecoveredWorkloadData]:
         """Look once more at every workload, including those that were given up."""
-        if unchecked := [self.disturbances[node] for node in self.recovering]:
-            events = list_preemptions(kube, clock)
-            for disturbance in unchecked:
-                add_victims(kube, disturbance, events)
+        self.add_victims(kube, self.recovering, clock)
         baselines: dict[Owner, Baseline] = {}
         nodes: dict[Owner, list[str]] = {}
         for node, disturbance in self.disturbances.items():
             for owner, baseline in disturbance.workloads.items():
-                baselines[owner] = max(baseline, baselines.get(owner, baseline), key=_get_count)
+                if baseline.working > baselines.get(owner, Baseline("", 0)).working:
+                    baselines[owner] = baseline
                 nodes.setdefault(owner, []).append(node)
         return [
             {
@@ -120,10 +134,6 @@ class WorkloadWatch:
             }
             for owner, reason in find_shortages(kube, baselines, clock, reads_events=True).items()
         ]
-
-
-def _get_count(baseline: Baseline) -> int:
-    return baseline.working
 
 
 def find_shortages(
@@ -154,7 +164,9 @@ def find_shortages(
     def explain(owner: Owner) -> str:
         for pod in replicas[owner]:
             if is_leaving(pod) and not is_terminating(pod):
-                return f"Pod {drain_rules.format_pod_name(pod)} is on {pod['spec']['nodeName']}"
+                name, node = drain_rules.format_pod_name(pod), pod["spec"]["nodeName"]
+                cause = ", because it tolerates the cordon" * drain_rules.tolerates_cordon(pod)
+                return f"Pod {name} is on {node}{cause}"
         events = warnings.get(owner.namespace, {})
         return recovery_rules.explain_shortage(replicas[owner], objects.get(owner) or {}, events)
 
@@ -162,32 +174,28 @@ def find_shortages(
     return {owner: explain(owner) for owner in short} | unknown
 
 
-def list_preemptions(kube: Kube, clock: Clock) -> list[JsonObject]:
-    """A victim is gone within moments, so only the scheduler's event shows it."""
-    return read_latest_events(kube, "", "reason=Preempted", clock.now())
-
-
-def add_victims(
+def _add_victims(
     kube: Kube, disturbance: Disturbance, events: Sequence[JsonObject]
-) -> dict[Owner, Baseline]:
-    """Add and return the workloads whose Pods the scheduler has preempted for disturbed ones."""
+) -> list[PodObject]:
+    """Return each new victim, or a Pod like it."""
     events = [event for event in events if read_time(event) > disturbance.checked_until]
     victims: dict[Owner, Baseline] = {}
+    samples = []
     for event in events:
         preemptor = _find_relative(kube, event.get("related") or {})
         if not preemptor or get_workload(preemptor) not in {*disturbance.workloads, *victims}:
             continue
         reference = event["involvedObject"]
-        sample = _find_relative(kube, reference) or {"metadata": reference}
+        sample = _find_relative(kube, reference) or {"metadata": reference, "spec": {}}
+        samples.append(sample)
         owner = get_workload(sample)
-        if owner in disturbance.workloads:
-            victims[owner] = disturbance.workloads[owner]
+        if owner in disturbance.workloads and disturbance.workloads[owner].working:
             continue
         before = victims.get(owner) or _count_survivors(kube, sample, read_time(event))
         victims[owner] = before._replace(working=before.working + 1)
     disturbance.workloads |= victims
     disturbance.checked_until = max([disturbance.checked_until, *map(read_time, events)])
-    return victims
+    return samples
 
 
 def _find_relative(kube: Kube, reference: JsonObject) -> PodObject | None:
@@ -199,15 +207,12 @@ def _find_relative(kube: Kube, reference: JsonObject) -> PodObject | None:
         return pod
     # A StatefulSet appends an ordinal instead of five characters.
     prefixes = {name[:-5], name.rstrip("0123456789")} - {""}
-    return next(
-        (
-            pod
-            for pod in owners.list_pods(kube, namespace, "")
-            if pod["metadata"].get("generateName", "")[:MAX_PREFIX_LENGTH] in prefixes
-            if drain_rules.find_controller(pod)
-        ),
-        None,
-    )
+    for pod in owners.list_pods(kube, namespace, ""):
+        prefix = pod["metadata"].get("generateName", "")[:MAX_PREFIX_LENGTH]
+        if prefix in prefixes and drain_rules.find_controller(pod):
+            # The list lacks the volumes.
+            return kube.pod(namespace, pod["metadata"]["name"]) or pod
+    return None
 
 
 def _count_survivors(kube: Kube, sample: PodObject, preempted_at: float) -> Baseline:

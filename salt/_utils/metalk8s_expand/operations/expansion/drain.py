@@ -24,9 +24,6 @@ def drain_node(expansion: Expansion, node: NodeSpec) -> Task[str]:
     assert update is not None, "only an existing Node is drained"
     ensure_not_terminating(expansion, node, "drain")
     yield from cordons.hold(expansion, node.name)
-    wait = Wait("the API to respond", cordons.WRITE_TIMEOUT_S, hint=RETRY_HINT)
-    # The record of a drain is tied to the cordon that the Node has now.
-    node_obj = yield from retry(wait, partial(run.cluster.kube.node, node.name), run.clock)
     consent = expansion.plan.consent
     if expansion.options.plan:
         # The drain of another node may have sent an approved workload here.
@@ -34,7 +31,7 @@ def drain_node(expansion: Expansion, node: NodeSpec) -> Task[str]:
         consent = consent.limit_to(replace(loss, node=node.name) for loss in losses)
     drain = Drain(
         run,
-        Departure(node_obj or update.before, ()),
+        Departure(update.before, ()),
         consent,
         expansion.plan.drain_timeout_s,
         Hint("declare its previous labels and taints, and run ", run.build_command(plan=None)),
@@ -43,5 +40,6 @@ def drain_node(expansion: Expansion, node: NodeSpec) -> Task[str]:
     )
     summary = yield from drain.evict()
     yield from drain.wait_for_recovery()
+    wait = Wait("the API to respond", cordons.WRITE_TIMEOUT_S, hint=RETRY_HINT)
     yield from retry(wait, partial(drain.save, is_finished=True), run.clock)
     return summary
