@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any
 
@@ -32,7 +33,9 @@ def removal_of(etcd: Any, name: str, admit: Callable[[], None] = _allow_change) 
         run=run,
         name=name,
         batch=SimpleNamespace(settings=None, snapshot=None, departing_member_ids=set()),
-        inventory=SimpleNamespace(verdict=SimpleNamespace(identity=Identity.THIS_NODE)),
+        inventory=SimpleNamespace(node=None, verdict=SimpleNamespace(identity=Identity.THIS_NODE)),
+        record_departure=nullcontext,
+        can_be_called_off=False,
         connect_to_etcd=lambda: etcd,
         find_member=find_member,
     )

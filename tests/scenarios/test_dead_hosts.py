@@ -70,7 +70,7 @@ def test_expand_removes_the_taint_of_a_killed_removal(operator, cluster):
     assert operator.execute("remove_node w-1 force=True").result is None
     cluster.power_on("w-1")
 
-    assert operator.run("expand").exit_code == 0
+    assert operator.run("expand w-1").exit_code == 0
     assert not is_out_of_service(cluster.node("w-1"))
 
 

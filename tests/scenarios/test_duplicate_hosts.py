@@ -167,7 +167,7 @@ def test_returned_host_that_is_still_declared_can_join_again(operator, cluster):
     assert cluster.remove("w-1", force=True)["ok"]
     cluster.boot_removed(cluster.machine("w-1"))
 
-    assert operator.run("expand").exit_code == 0
+    assert operator.run("expand w-1").exit_code == 0
 
     cluster.keys.move("w-1", "minions_pre")
     assert "removed-host" not in json.dumps(cluster.run("status"))

@@ -424,7 +424,7 @@ class TestConsent:
 
         result = cluster.run("request w-1 && request w-2 && work")
 
-        assert [each["node"] for each in result["queue"]] == ["w-1"]
+        assert [each["node"] for each in result["skipped"]] == ["w-1"]
         assert (is_tainted(cluster), is_running(cluster, "bare")) == (False, True)
 
     def test_new_node_of_a_replacement_needs_consent_too(self, cluster):

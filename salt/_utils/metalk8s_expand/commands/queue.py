@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 
-from metalk8s_expand.cluster.snapshot import read_snapshot
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.expand import Expand
 from metalk8s_expand.commands.lifecycle import run_and_report
 from metalk8s_expand.operations.expansion.options import ExpandOptions
-from metalk8s_expand.operations.expansion.planning import planner
 from metalk8s_expand.operations.expansion.planning.plan import SelectPlan
 from metalk8s_expand.operations.expansion.request import ExpandRequest
-from metalk8s_expand.operations.queue.holds import find_holds
 from metalk8s_expand.operations.queue.render import render_requests
 from metalk8s_expand.operations.queue.store import submit_request
 from metalk8s_expand.operations.queue.worker import QueueWorker
@@ -39,15 +35,7 @@ def work(ctx: CommandContext) -> Result:
         return run_and_report(ctx, Expand(ExpandRequest.parse(names), options, select_plan))
 
     worker = QueueWorker(
-        ctx.cluster.kube,
-        ctx.cluster.leases(),
-        ctx.settings,
-        lambda settings, names: planner.compute_plan(
-            ctx.cluster, read_snapshot(ctx.cluster), settings, names, ctx.clock
-        ),
-        partial(find_holds, ctx.cluster),
-        expand_nodes,
-        ctx.clock,
+        ctx.cluster.kube, ctx.cluster.leases(), ctx.settings, expand_nodes, ctx.clock
     )
     result = worker.process()
     return ctx.render(render_requests, result)

@@ -69,7 +69,7 @@ from metalk8s_expand.runs.journal.reader import (
     describe_current_run,
     describe_removals,
     follow_run,
-    read_removals,
+    read_journal,
     render_current_run,
 )
 from metalk8s_expand.runs.locking.holder import describe_this_process
@@ -134,7 +134,8 @@ def status(
         name: _describe_preparation(preparation, settings.nodes.get(name))
         for name, preparation in prepared_hosts.read(ctx.cluster, observed).items()
     }
-    removals = read_removals(kube, settings.nodes)
+    journal = read_journal(kube)
+    removals = unfinished_removals.select_open(journal, observed, settings.nodes)
     advice = unfinished_removals.index_advice(removals)
     data: StatusResult = {
         "overview": overview.as_dict(outdated_proxies),
@@ -161,6 +162,9 @@ def status(
     for message in describe_removals(ctx.cluster, removals, ctx.clock.now()):
         if message.node not in in_progress:
             _add_problems(nodes.get(str(message.node)) or configuration, [message])
+    for name, why in unfinished_removals.find_left_out(journal, observed, settings.nodes).items():
+        if name not in removals:
+            _add_problems(nodes[name], [why])
     if declaration_error:
         data["retcode"] = declaration_error.retcode
         data["error"] = declaration_error.as_dict()

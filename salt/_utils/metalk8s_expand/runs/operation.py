@@ -138,7 +138,7 @@ class Operation:
             progress(node, step, message, is_step_boundary=True)
         progress.step(node, step, StepState.STARTED)
         try:
-            self.run.journal.step_started(node, step, disables_node=definition.disables_node)
+            self.run.journal.step_started(node, step)
             outcome = work()
             if isinstance(outcome, Generator):
                 detail = yield from outcome

@@ -70,10 +70,6 @@ class Step:
     is_needed_now: Callable[..., Generator[float, None, bool] | bool] | None = None
     # Whether the step changes the node or its host.
     changes: bool = True
-    # Whether the node needs a new deployment to work again once this step has started. If so, the
-    # journal marks the node as partly removed, and the ``run`` function must call
-    # ``ensure_safe_to_continue`` right before it changes anything.
-    disables_node: bool = False
 
 
 class PlannedStepData(TypedDict):

@@ -1,34 +1,24 @@
-"""Judge the operator's recorded intents, so that nothing undoes or extends a removal by accident.
+"""Say which removals stand, so that nothing undoes or revives one by accident.
 
-A request writes its intents before its first change, and replaces all earlier ones that mention
-its nodes: see ``JournalWriter.record_request``. The command deletes an intent once it has observed
-its goal. Nothing else changes one.
+Before its first destructive action, a removal is only our cordon: the journal's intent just says
+which command has set it. From that action on, the journal records that the host has left.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
-from enum import Enum, auto
 
 from metalk8s_expand.cluster.nodes import cordon, health, manifest, termination
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.hints import Command, Hint, Text, build_command
 from metalk8s_expand.platform.kubernetes.metadata import get_uid
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, label_with_node
-from metalk8s_expand.platform.sanitize import sanitize
-from metalk8s_expand.runs.journal.record import (
-    CORDON_SET,
-    REMOVAL_STARTED,
-    JournalRecord,
-    RemovalIntent,
-)
+from metalk8s_expand.runs.journal.record import DepartedHost, JournalRecord, RemovalIntent
+from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH, compute_digest
 
-
-class IntentState(Enum):
-    OPEN = auto()
-    DONE = auto()
-    ABANDONED = auto()
+REMOVED_CODE = "node-removed"
 
 
 @dataclass(frozen=True)
@@ -39,7 +29,7 @@ class UnfinishedRemoval:
     intent: RemovalIntent
     node_obj: NodeObject | None
     is_declared: bool
-    # Whether a destructive step has started, after which only a deployment restores the node.
+    # Whether it is past its point of no return, after which only a deployment restores the node.
     is_dismantled: bool
 
     @property
@@ -84,31 +74,48 @@ class UnfinishedRemoval:
 Removals = Mapping[str, UnfinishedRemoval]
 
 
-def build_intent(
-    run: str, node_obj: NodeObject | None, arguments: Mapping[str, object], new: str = ""
-) -> RemovalIntent:
-    """Describe a request, and the state of its Node with which ``judge_intent`` compares."""
-    uid = get_uid(node_obj) if node_obj else ""
-    outage, cordon_state = _describe_outage(node_obj or {}), _describe_cordon(node_obj or {})
-    return RemovalIntent(new, arguments, outage, uid, cordon_state, run)
-
-
 def observe_removal(
     record: JournalRecord, name: str, node_obj: NodeObject | None, declared: Collection[str]
 ) -> UnfinishedRemoval:
-    is_dismantled = record.unfinished.get(name) == REMOVAL_STARTED
-    return UnfinishedRemoval(name, record.removals[name], node_obj, name in declared, is_dismantled)
+    intent = record.removals[name]
+    return UnfinishedRemoval(name, intent, node_obj, name in declared, record.is_dismantled(name))
 
 
 def select_open(
-    read_node: Callable[[str], NodeObject | None], record: JournalRecord, declared: Collection[str]
+    record: JournalRecord | None, node_objects: Mapping[str, NodeObject], declared: Collection[str]
 ) -> Removals:
+    if record is None:
+        return {}
     removals = (
-        observe_removal(record, name, read_node(name), declared) for name in record.removals
+        observe_removal(record, name, node_objects.get(name), declared) for name in record.removals
     )
-    return {
-        each.name: each for each in removals if judge_intent(each, declared) is IntentState.OPEN
-    }
+    return {each.name: each for each in removals if _is_open(each, declared)}
+
+
+def find_left_out(
+    record: JournalRecord | None,
+    node_objects: Mapping[str, NodeObject],
+    declared: Mapping[str, NodeSpec],
+) -> dict[str, Problem]:
+    """Return why a command must leave some declared nodes alone, unless it names them exactly."""
+    reasons = {}
+    for name, host in record.departed.items() if record else ():
+        if name in declared and _is_same_host(host, declared[name]):
+            message = Hint(
+                "it was removed, so it is left out; delete it from the declaration, or to add it"
+                " after all: ",
+                declared[name].command(),
+            )
+            reasons[name] = label_with_node(REMOVED_CODE, name, message)
+    for name, removal in select_open(record, node_objects, declared).items():
+        if name in declared:
+            message = Hint(f"its {removal.noun} has begun, so it is left out; ", removal.advice)
+            reasons[name] = label_with_node("node-leaving", name, message)
+    return reasons
+
+
+def describe_host(addresses: Iterable[str], host_key: str | None, now: float) -> DepartedHost:
+    return DepartedHost(tuple(sorted(set(addresses))), _hash_host_key(host_key), now)
 
 
 def index_advice(removals: Removals) -> dict[str, Text]:
@@ -120,29 +127,14 @@ def index_advice(removals: Removals) -> dict[str, Text]:
     }
 
 
-def judge_intent(removal: UnfinishedRemoval, declared: Collection[str]) -> IntentState:
-    """Return what has become of an intent, by the Node and the declaration as they are now."""
+def _is_open(removal: UnfinishedRemoval, declared: Collection[str]) -> bool:
     intent, node_obj = removal.intent, removal.node_obj
+    # A replacement without its new node must not turn into a removal.
     if intent.new and intent.new not in declared:
-        return IntentState.ABANDONED
-    if node_obj is None:
-        # Its key, its host or the cleanup may be left.
-        is_left = removal.is_dismantled or removal.is_declared
-        return IntentState.OPEN if is_left else IntentState.DONE
-    if _was_added_again(node_obj, intent):
-        return IntentState.DONE
-    if (
-        removal.is_dismantled
-        or cordon.is_cordoned_by_us(node_obj)
-        or not health.is_deployed(node_obj)
-    ):
-        return IntentState.OPEN
-    if intent.new:
-        # The old node stays in service while the new one joins, so only an uncordon counts.
-        is_kept = _describe_cordon(node_obj) not in (CORDON_SET, intent.cordon)
-    else:
-        is_kept = not intent.outage or intent.outage != _describe_outage(node_obj)
-    return IntentState.ABANDONED if is_kept else IntentState.OPEN
+        return False
+    if node_obj and _was_added_again(node_obj, intent):
+        return False
+    return removal.is_dismantled or cordon.is_cordoned_by_us(node_obj or {})
 
 
 def _was_added_again(node_obj: NodeObject, intent: RemovalIntent) -> bool:
@@ -152,18 +144,11 @@ def _was_added_again(node_obj: NodeObject, intent: RemovalIntent) -> bool:
     return get_uid(node_obj) != intent.uid if intent.uid else not cordon.is_cordoned(node_obj)
 
 
-def _describe_outage(node_obj: NodeObject) -> str:
-    """Identify what else than our cordon keeps a Node out of service. A later outage differs."""
-    if cordoned_by := cordon.describe_external_cordon(node_obj):
-        return cordoned_by
-    for condition in (node_obj.get("status") or {}).get("conditions") or ():
-        if condition.get("type") == "Ready" and condition.get("status") != "True":
-            return sanitize(f"not Ready since {condition.get('lastTransitionTime')}")
-    return ""
+def _is_same_host(host: DepartedHost, node: NodeSpec) -> bool:
+    has_other_key = len({host.host_key, _hash_host_key(node.ssh.host_key)} - {""}) > 1
+    return (node.address in host.addresses or not host.addresses) and not has_other_key
 
 
-def _describe_cordon(node_obj: NodeObject) -> str:
-    if cordon.is_cordoned(node_obj):
-        return CORDON_SET
-    # ``kubectl uncordon`` leaves our mark behind.
-    return "lifted" if cordon.has_our_cordon_mark(node_obj) else ""
+def _hash_host_key(key: str | None) -> str:
+    # A comment may follow the key's type and data.
+    return compute_digest({"key": key.split()[:2]})[:SHORT_DIGEST_LENGTH] if key else ""

@@ -1,4 +1,4 @@
-"""Neither a request nor a suggested command undoes a removal."""
+"""A removal is our cordon until its point of no return, and a record from then on."""
 
 import json
 
@@ -6,9 +6,13 @@ import mock
 import pytest
 
 from metalk8s_expand.operations.queue.store import read_requests, store_request
+from metalk8s_expand.platform.errors import PreflightError
+from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal import record
+from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.locking import holder
 from tests.simulation.cluster import LONG_PAUSE_S, PREFIX, SPARE_ADDRESS
+from tests.simulation.machines import build_host_key
 from tests.simulation.storage import OUT_OF_SERVICE
 
 pytestmark = pytest.mark.heavy
@@ -30,6 +34,10 @@ def interrupt(cluster, command, event, name="cp-1"):
     cluster.run_until_killed(command, lambda: name in cluster.nodes_with(event))
     cluster.wait(120)
     cluster.forget_events()
+
+
+def select_nodes(messages, code):
+    return [each["node"] for each in messages if each["code"] == code]
 
 
 def list_commands(data):
@@ -81,15 +89,18 @@ def test_removal_by_an_older_release_is_recognized(cluster, command):
     config_maps = cluster.kube.objects[f"/api/v1/namespaces/{record.NAMESPACE}/configmaps"]
     data = config_maps[record.NAME]["data"]
     data[record.DATA_KEY] = data[record.DATA_KEY].replace('"removals"', '"unknown"')
+    data[record.DATA_KEY] = data[record.DATA_KEY].replace('"departed"', '"other"')
 
     assert command in list_commands(cluster.run("health"))
+    assert cluster.run(command)["retcode"] == 0
+    assert select_nodes(cluster.expand()["note_details"], "node-removed") == ["cp-1"]
 
 
 def test_expand_warns_that_it_undoes_the_removal(cluster):
     interrupt(cluster, REMOVE, "cordon changed")
 
-    warnings = cluster.plan()["warning_details"]
-    report = cluster.expand()
+    warnings = cluster.plan("cp-1")["warning_details"]
+    report = cluster.expand("cp-1")
 
     for messages in (warnings, report["note_details"]):
         assert [each["node"] for each in messages if each["code"] == "removal-undone"] == ["cp-1"]
@@ -123,17 +134,185 @@ def test_request_during_a_removal_is_dropped(cluster, command):
 
 @pytest.mark.parametrize("command", [REMOVE, REPLACE])
 @pytest.mark.parametrize("event", ["cordon changed", "wiped", "node deleted"])
-def test_request_only_counts_once_the_removal_has_finished(cluster, command, event):
+def test_only_its_name_undoes_an_unfinished_removal(cluster, command, event):
     interrupt(cluster, command, event)
-    cluster.run("request cp-1")
 
-    [request] = cluster.run("work")["queue"]
+    result = cluster.run("request cp-1 && work")
+    report = cluster.expand()
 
-    assert (cluster.events, request["attempts"], bool(request["error"])) == ([], 0, True)
-    assert cluster.run(f"{command} && work")["queue"] == []
-    assert cluster.is_removed("cp-1")
-    assert cluster.run("request cp-1 && work")["report"]["ok"]
-    assert not cluster.is_removed("cp-1")
+    assert (result["queue"], result["retcode"], report["retcode"]) == ([], 0, 0)
+    for messages in (result["skipped"], report["note_details"]):
+        assert select_nodes(messages, "node-leaving") == ["cp-1"]
+    assert "cp-1" not in {event.node for event in cluster.events if "proxy" not in event.kind}
+    assert command in list_commands(cluster.run("health"))
+
+
+@pytest.mark.parametrize("command", [REMOVE, REPLACE])
+def test_removed_node_stays_out_until_it_is_named(cluster, command):
+    if command == REPLACE:
+        cluster.declare("cp-9")
+    assert cluster.run(command)["removed_nodes"] == ["cp-1"]
+    cluster.forget_events()
+    # The restore of a bootstrap node loses the master's cache, and brings an old entry back.
+    entry = cluster.pillar["nodes"].pop("cp-1")
+    assert cluster.expand()["ok"]
+    cluster.master.restore_cache({})
+    cluster.pillar["nodes"]["cp-1"] = entry
+
+    for line in ("expand", "expand cp-*", "expand profiles=control-plane", "prepare"):
+        report = cluster.run(line)
+        assert report["retcode"] == 0
+        assert select_nodes(report["note_details"], "node-removed") == ["cp-1"]
+    assert select_nodes(cluster.run("request cp-1 && work")["skipped"], "node-removed") == ["cp-1"]
+    health = cluster.run("health")
+    assert health["healthy"]
+    [warning] = [each for each in health["warning_details"] if each["code"] == "node-removed"]
+    assert cluster.run("status")["nodes"]["cp-1"]["problem_details"] == [warning]
+    assert cluster.events == []
+
+    [way_back] = list_commands(warning)
+    assert cluster.run(way_back)["ok"]
+    assert cluster.member("cp-1")
+    assert "node-removed" not in json.dumps(cluster.plan())
+
+
+def test_digest_of_a_glob_does_not_name_a_removed_node(cluster):
+    cluster.remove("w-1")
+    cluster.declare("w-2")
+
+    assert cluster.expand(plan=cluster.plan("w-*")["digest"])["ok"]
+
+    assert (cluster.is_removed("w-1"), cluster.is_removed("w-2")) == (True, False)
+
+
+@pytest.mark.parametrize("command", ["expand", "request w-1 && work"])
+@pytest.mark.parametrize("change", ["address", "address beforehand", "host key"])
+def test_another_host_may_take_the_name(cluster, change, command):
+    entry = cluster.pillar["nodes"]["w-1"]
+    entry["ssh"] = {"host_key": build_host_key(b"o")}
+    cluster.power_off("w-1")
+    if change == "address beforehand":
+        cluster.pillar["nodes"]["w-1"] = {"profile": "worker", "address": SPARE_ADDRESS}
+    assert cluster.remove("w-1", force=True)["ok"]
+    if change == "host key":
+        cluster.reinstall("w-1", "fresh")
+        entry["ssh"]["host_key"] = cluster.machine("w-1").host_key = build_host_key(b"n")
+    else:
+        cluster.pillar["nodes"]["w-1"] = {"profile": "worker", "address": SPARE_ADDRESS}
+
+    assert cluster.run(command)["retcode"] == 0
+
+    assert cluster.deployments_of("w-1")
+    assert read_journal(cluster.kube).departed == {}
+
+
+def test_only_the_records_of_undeclared_nodes_expire(cluster):
+    cluster.add("w-2", "w-3")
+    with mock.patch.object(record, "MAX_UNDECLARED_DEPARTURES", 1):
+        cluster.remove("w-1")
+        for name in ("w-3", "w-2"):
+            del cluster.pillar["nodes"][name]
+            cluster.remove(name)
+
+    assert set(read_journal(cluster.kube).departed) == {"w-1", "w-2"}
+
+
+def test_request_does_not_change_a_deployed_node(cluster):
+    taint = {"key": "example.com/a", "effect": "NoExecute"}
+    cluster.pillar["profiles"] = {"tainted": {"roles": ["node"], "taints": [taint]}}
+    cluster.declare_like("w-1", "w-1", profile="tainted")
+
+    result = cluster.run("request w-1 && work")
+
+    assert (result["done"], result["queue"], result["report"]) == (["w-1"], [], None)
+    assert select_nodes(result["skipped"], "node-already-deployed") == ["w-1"]
+    assert cluster.events == []
+
+
+@pytest.mark.parametrize("command", [REMOVE, REPLACE])
+@pytest.mark.parametrize("attempts", [1, 2])
+@pytest.mark.parametrize("change", ["cordon", "delete_node", "stop_kubelet"])
+def test_uncordon_ends_a_removal_for_good(cluster, command, attempts, change):
+    for _ in range(attempts):
+        interrupt(cluster, command, "cordon changed")
+        cluster.uncordon("cp-1")
+        cluster.forget_events()
+
+    getattr(cluster, change)("cp-1")
+
+    for function in ("health", "status", "plan"):
+        result = json.dumps(cluster.run(function))
+        assert not any(code in result for code in ("removal-unfinished", "node-leaving"))
+
+
+def test_uncordon_ends_an_active_removal(cluster):
+    cluster.workloads.start()
+    cluster.when(lambda: cluster.nodes_with("pod evicted"), lambda: cluster.uncordon("w-1"))
+
+    [node] = cluster.remove("w-1")["nodes"]
+
+    assert node["error"]["code"] == "removal-called-off"
+    assert cluster.run("health")["healthy"]
+    [command] = list_commands(node["error"]) - {"logs w-1"}
+    assert cluster.run(command)["removed_nodes"] == ["w-1"]
+
+
+@pytest.mark.parametrize("obstacle", ["host returns", "snapshot fails"])
+def test_failed_check_leaves_an_ordinary_node(cluster, obstacle):
+    if obstacle == "host returns":
+        cluster.power_off("cp-1")
+        cluster.when(lambda: cluster.nodes_with("cordon changed"), lambda: cluster.power_on("cp-1"))
+        assert not cluster.remove("cp-1", force=True)["ok"]
+    else:
+        with mock.patch.object(
+            RunContext, "take_etcd_snapshot", side_effect=PreflightError("full")
+        ):
+            assert not cluster.remove("cp-1")["ok"]
+    cluster.uncordon("cp-1")
+
+    assert cluster.run("health")["healthy"]
+    cluster.declare("cp-9")
+    assert cluster.run(f"{REPLACE} dry_run=True")["order"] == "add-first"
+
+
+def test_health_reports_a_minion_without_a_node(cluster):
+    cluster.workloads.start()
+    cluster.workloads.protect("w-1")
+    entry = cluster.pillar["nodes"].pop("w-1")
+    assert not cluster.remove("w-1", drain_timeout_s=20)["ok"]
+    cluster.delete_node("w-1")
+
+    [warning] = cluster.run("health")["warning_details"]
+
+    assert (warning["code"], warning["node"]) == ("minion-without-node", "w-1")
+    [preview] = list_commands(warning)
+    cluster.repair()
+    cluster.pillar["nodes"]["w-1"] = entry
+    assert cluster.follow_preview(preview)["ok"]
+    del cluster.pillar["nodes"]["w-1"]
+    assert cluster.run("health")["warning_details"] == []
+
+
+def test_health_fails_for_an_undeclared_node_that_failed_its_pod_test(cluster):
+    cluster.declare("w-2")
+    cluster.workloads.start()
+    cluster.workloads.break_network("w-2")
+    assert not cluster.expand()["ok"]
+    del cluster.pillar["nodes"]["w-2"]
+
+    problems = cluster.run("health")["error"]["problem_details"]
+
+    assert select_nodes(problems, "node-cordoned") == ["w-2"]
+
+
+@pytest.mark.parametrize("function", ["plan", "health", "status"])
+def test_unfinished_removals_cost_no_request_each(cluster, function):
+    interrupt(cluster, "remove_node w-1,cp-1", "cordon changed")
+    cluster.kube.asked.clear()
+
+    cluster.run(function)
+
+    assert "/nodes/cp-1" not in str(cluster.kube.asked)
 
 
 def test_request_does_not_uncordon_after_a_stopped_removal(cluster):
@@ -145,18 +324,12 @@ def test_request_does_not_uncordon_after_a_stopped_removal(cluster):
     assert cluster.node("w-1")["spec"]["unschedulable"]
 
 
-def test_request_waits_until_a_forcibly_removed_host_is_blank(cluster):
+def test_request_does_not_add_a_forcibly_removed_host(cluster):
     cluster.power_off("w-1")
     cluster.remove("w-1", force=True)
     cluster.boot_removed(cluster.machine("w-1"))
 
     assert cluster.run("request w-1 && work")["report"] is None
-
-    cluster.reinstall("w-1")
-    # The preflight asks the operator to delete the key that the old host has sent.
-    del cluster.keys.known["w-1"]
-    assert [request["error"] for request in cluster.run("work")["queue"]] == []
-    assert cluster.deployments_of("w-1")
 
 
 def test_node_that_was_added_again_by_hand_is_not_to_be_removed(cluster):
@@ -194,17 +367,14 @@ def test_replacement_without_its_new_node_does_not_become_a_removal(cluster, cha
 
 @pytest.mark.parametrize("is_declared", [True, False])
 @pytest.mark.parametrize("event", ["preparation started", "node created", "learner promoted"])
-def test_replacement_is_remembered_while_it_adds_the_new_node(cluster, event, is_declared):
+def test_replacement_is_resumed_while_it_adds_the_new_node(cluster, event, is_declared):
     if not is_declared:
         del cluster.pillar["nodes"]["cp-1"]
     interrupt(cluster, REPLACE, event, "cp-9")
-    for function in ("health", "status"):
-        commands = list_commands(cluster.run(function))
-        assert (REPLACE in commands, "expand cp-9" in commands) == (True, False)
-    assert cluster.expand("cp-9")["ok"]
-    assert not cluster.run("health")["healthy"]
-    cluster.pillar["nodes"].pop("cp-1", None)
-    assert cluster.run(f"{REPLACE} && health")["healthy"]
+
+    assert cluster.run("status")["now"]["doing"] == REPLACE
+    assert cluster.run("replace_node cp-1 cp-9")["replaced"] == "cp-1"
+    assert cluster.run("health")["healthy"]
 
 
 @pytest.mark.parametrize("command", ["remove_node w-1", "replace_node w-1 new=w-9"])
@@ -219,12 +389,16 @@ def test_first_advice_keeps_the_node_and_the_cordon_of_the_operator(cluster, com
     command += " drain_timeout_s=20"
     notes = cluster.run(command)["note_details"]
     problems = cluster.run("health")["error"]["problem_details"]
-    for messages, code in ((notes, "node-partly-removed"), (problems, "removal-unfinished")):
-        [commands] = [each["commands"] for each in messages if each["code"] == code]
-        assert commands == [f"{PREFIX}expand w-1", PREFIX + command]
+    ways = [f"{PREFIX}expand w-1", PREFIX + command]
+    assert [each["commands"] for each in notes if each["code"] == "node-partly-removed"] == [ways]
+    # Without our cordon, nothing is left of the removal.
+    found = [each["commands"] for each in problems if each["code"] == "removal-unfinished"]
+    assert found == ([] if is_cordoned else [ways])
 
     report = cluster.expand("w-1")
-    assert "removal-undone" in [each["code"] for each in report["note_details"]]
+    assert select_nodes(report["note_details"], "removal-undone") == (
+        [] if is_cordoned else ["w-1"]
+    )
     assert command not in list_commands([report, cluster.run("health"), cluster.plan()])
     assert bool(cluster.node("w-1")["spec"].get("unschedulable")) == is_cordoned
 

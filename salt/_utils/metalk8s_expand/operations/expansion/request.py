@@ -5,7 +5,7 @@ A previewed plan is saved with these arguments, so that a later command only nee
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
@@ -111,12 +111,15 @@ class ExpandRequest:
             function, **self.selection.arguments(), **self.overrides, **options, **arguments
         )
 
-    def to_saved(self, declared: Settings) -> dict[str, Any]:
+    def to_saved(self, declared: Settings, planned: Collection[str]) -> dict[str, Any]:
         """Return the command's arguments in the form in which they are stored with a saved plan.
 
         ``with_saved_plan`` restores the arguments from the result.
         """
+        # A saved name is an exact one, so it must not be that of a skipped node.
         names = self.selection.resolve(declared)
+        if names:
+            names = tuple(filter(set(planned).__contains__, names)) or self.selection.nodes
         return {"asked": names, "declaration": dict(self.overrides), **asdict(self.options)}
 
 

@@ -36,6 +36,7 @@ from metalk8s_expand.operations.expansion.scheduling.scheduler import schedule
 from metalk8s_expand.operations.expansion.verify.final_checks import run_final_checks
 from metalk8s_expand.operations.expansion.verify.pod_verification import list_untested
 from metalk8s_expand.operations.expansion.verify.recovery import find_unready_pods
+from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.preflight import hosts as preflight_hosts
 from metalk8s_expand.operations.preflight.checks.context import Severity
 from metalk8s_expand.operations.preflight.findings import PreflightResult
@@ -88,15 +89,18 @@ def plan_expansion(
     ``select_plan``, if given, reduces the computed plan to the part that is to be run.
     """
     started = run.clock.now()
-    names = request.selection.resolve(settings)
     with run.keep_alive(interruptible=True), run.cluster.cache_reads():
         run.progress("", "plan", "checking the cluster")
-        _start_search_for_duplicates(run, settings.select_nodes(names))
-        snapshot = read_snapshot(run.cluster)
-        raise_if_error(
-            preview.check_cluster(run.cluster, snapshot, settings, request, run.earlier_jobs)
+        _start_search_for_duplicates(
+            run, settings.select_nodes(request.selection.resolve(settings))
         )
-        plan = preview.plan_request(run.cluster, snapshot, settings, request, run.base_clock)
+        snapshot = read_snapshot(run.cluster)
+        names, skipped = preview.select_nodes(run.cluster, snapshot, settings, request)
+        nodes = settings.select_nodes(names)
+        raise_if_error(
+            cluster_checks.check_cluster(run.cluster, snapshot, settings, nodes, run.earlier_jobs)
+        )
+        plan = preview.plan_request(run.cluster, snapshot, settings, request, names, run.base_clock)
         raise_if_error(approvals.find_change(run.cluster.opts, settings, plan, options.plan))
         if select_plan:
             plan = select_plan(plan)
@@ -107,14 +111,14 @@ def plan_expansion(
 
         cluster_before = read_cluster_state(run.cluster)
         expansion = Expansion.create(run, settings, options)
-        record_plan_notes(expansion, plan, warnings)
+        record_plan_notes(expansion, plan, [*skipped.values(), *warnings])
         usable = select_usable_nodes(expansion, plan, started)
         if usable.deploying:
             job_cache.ensure_space(run.cluster.opts)
     # Any minion can send a request to the queue, so one never overrules an operator.
-    run.journal.record_request(plan.removals, staying=() if select_plan else usable.kept)
     covered = replace(usable, unchanged=()) if select_plan else plan
-    arguments = {**request.to_saved(settings), "redeployed": plan.requested_redeploys}
+    run.journal.record_request(plan.removals, staying=usable.kept & covered.kept)
+    arguments = {**request.to_saved(settings, plan.names), "redeployed": plan.requested_redeploys}
     approvals.begin(run, settings, covered, options.plan, arguments, plan.redeployments)
     return PlannedExpansion(expansion, plan, usable, names, cluster_before)
 

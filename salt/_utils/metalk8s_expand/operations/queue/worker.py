@@ -15,6 +15,7 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.workloads.losses import describe_losses
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan, SelectPlan
 from metalk8s_expand.operations.queue.rules import Request, RequestData
+from metalk8s_expand.operations.queue.skips import DEPLOYED_CODE, find_skips
 from metalk8s_expand.operations.queue.store import (
     Requests,
     change_requests,
@@ -26,7 +27,7 @@ from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ExpandError, LockedError
 from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.kubernetes.client import Kube, LeaseClient
-from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.problems import Problem, ProblemData, serialize_details
 from metalk8s_expand.runs.locking import rules
 from metalk8s_expand.runs.locking.holder import is_alive
 from metalk8s_expand.runs.reports.schema import add_note
@@ -54,8 +55,10 @@ class WorkerResult(TypedDict):
 
     # The report of the expansion, or None if none was run.
     report: RawReport | None
-    # If no expansion was run, the requested nodes that turned out to need nothing.
+    # If no expansion was run, the requested nodes that are already deployed.
     done: list[str]
+    # Why requests were dropped without an attempt: their nodes are deployed, or were removed.
+    skipped: list[ProblemData]
     # The error message if another run holds the lock.
     locked: str | None
     # The requests that remain.
@@ -74,18 +77,16 @@ class QueueWorker:
     leases: LeaseClient
     # Renders the pillar. It is only called if there are requests.
     load_settings: Callable[[], Settings]
-    compute_plan: Callable[[Settings, Sequence[str]], Plan]
-    # Returns why some of the named nodes must not be added now.
-    find_holds: Callable[[Settings, Sequence[str]], Mapping[str, str]]
     expand: RunExpansion
     clock: Clock
     # The nodes for which this pass has recorded the start of an attempt.
     _attempted: list[str] = field(default_factory=list, init=False)
+    _skipped: dict[str, Problem] = field(default_factory=dict, init=False)
 
     def process(self) -> WorkerResult:
         """Add all queued nodes that are new or ready to be retried, in a single expansion.
 
-        Requests are removed once their node needs nothing more or is no longer in the pillar. A
+        Requests are removed once their node is deployed, removed or no longer in the pillar. A
         node's error is stored in its request. An error of the whole expansion is stored and also
         raised. If another run holds the lock, the result says so and the requests stay queued.
         """
@@ -97,13 +98,10 @@ class QueueWorker:
         due = [name for name, request in requests.items() if request.is_due(self.clock.now())]
         log.debug("%d of %d queued requests are due", len(due), len(requests))
         try:
-            completed = self.compute_plan(settings, list(requests)).unchanged
-            self._remove(completed)
-            due = [name for name in due if name not in completed]
-            held = self._hold(settings, due)
-            due = [name for name in due if name not in held]
+            self._skip(settings, list(requests))
+            due = [name for name in due if name not in self._skipped]
             if not due:
-                return self._build_result(done=completed)
+                return self._build_result()
             return self._expand_nodes(settings, due, requests)
         except LockedError as error:
             if not self._attempted:
@@ -125,11 +123,10 @@ class QueueWorker:
             self._remove(undeclared)
         return {name: request for name, request in requests.items() if name in settings.nodes}
 
-    def _hold(self, settings: Settings, names: Sequence[str]) -> Collection[str]:
-        """Return the requests that have to wait, and store why. This does not use an attempt."""
-        holds = self.find_holds(settings, names) if names else {}
-        self._update(holds, lambda request: request.with_error(holds[request.node]))
-        return holds
+    def _skip(self, settings: Settings, names: Sequence[str]) -> None:
+        skips = find_skips(self.kube, settings, names)
+        self._remove(list(skips))
+        self._skipped |= skips
 
     def _expand_nodes(
         self, settings: Settings, names: Sequence[str], requests_before: Requests
@@ -137,9 +134,9 @@ class QueueWorker:
         """Run the expansion, and update the queue with the outcome for each node."""
 
         def select_nodes(plan: Plan) -> Plan:
-            # A removal may have run before this run took the lock.
-            plan = plan.without(self._hold(settings, names))
-            plan = self._record_attempts_and_select_nodes(plan)
+            # Another run may have added or removed a node before this one took the lock.
+            self._skip(settings, names)
+            plan = self._record_attempts_and_select_nodes(plan.without(self._skipped))
             omitted = set(names).difference(plan.unchanged, self._attempted)
             warnings = tuple(each for each in plan.warnings if each.node not in omitted)
             return _put_failed_last(replace(plan, warnings=warnings), requests_before)
@@ -242,13 +239,14 @@ class QueueWorker:
     def _build_result(
         self,
         report: RawReport | None = None,
-        done: Sequence[str] = (),
         locked: str | None = None,
         queue: list[RequestData] | None = None,
     ) -> WorkerResult:
+        deployed = [name for name, why in self._skipped.items() if why.code == DEPLOYED_CODE]
         return {
             "report": report,
-            "done": sorted(done),
+            "done": [] if report else sorted(deployed),
+            "skipped": serialize_details(self._skipped.values()),
             "locked": locked,
             "queue": list_requests(self.kube) if queue is None else queue,
             "retcode": int(report.get("retcode", 0)) if report else 0,

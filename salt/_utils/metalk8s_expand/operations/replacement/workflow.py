@@ -298,10 +298,7 @@ def _finish(
         # Until now, a killed run needed this record to tell the old name from a typo.
         run.journal.clear_unfinished(old)
         if old in settings.nodes:
-            message = (
-                f"the pillar still declares {old}; remove it there, or the next expand adds it"
-                " again"
-            )
+            message = f"the pillar still declares {old}, which stays out; delete it there"
             result = result.with_notes(Problem("node-still-declared", message))
     if plan.order is not Order.ADD_ONLY:
         return result.with_details({"replaced": old})

@@ -17,7 +17,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import duplicates, prepared_hosts
 from metalk8s_expand.cluster.nodes import health as nodes_health
 from metalk8s_expand.cluster.nodes import termination
-from metalk8s_expand.cluster.nodes.cordon import awaits_pod_test, is_cordoned_by_us
+from metalk8s_expand.cluster.nodes.cordon import has_failed_pod_test, is_cordoned_by_us
 from metalk8s_expand.cluster.nodes.health import (
     find_cordon_problems,
     find_ready_problems,
@@ -64,6 +64,7 @@ from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import (
     Problem,
     describe_node,
+    label_with_node,
     serialize_details,
     serialize_texts,
     to_problem,
@@ -72,7 +73,8 @@ from metalk8s_expand.platform.salt import minions
 from metalk8s_expand.platform.salt.master import get_master_node
 from metalk8s_expand.platform.salt_calls.terminal_logs import hide_logs_from_terminal
 from metalk8s_expand.runs import unfinished_removals
-from metalk8s_expand.runs.journal.reader import describe_removals, read_journal, read_removals
+from metalk8s_expand.runs.journal.reader import describe_removals, read_journal
+from metalk8s_expand.runs.journal.record import JournalRecord
 from metalk8s_expand.runs.output.progress import Progress
 from metalk8s_expand.runs.reports.attempts import list_recent_runs
 
@@ -94,10 +96,15 @@ def check_health(
     observed = read_nodes(cluster)
     overview = read_overview(cluster, list(observed.values()), clock.now())
     names = _resolve_names(selection, settings, observed)
-    checks = _Checks(cluster, settings, clock, observed, overview, names)
+    checks = _Checks(
+        cluster, settings, clock, observed, overview, names, read_journal(cluster.kube)
+    )
     declared = settings.select_nodes(names and [name for name in names if name in settings.nodes])
     prepared = checks.find_prepared_hosts(declared)
-    selected = [node for node in declared if node.name not in prepared]
+    removals = unfinished_removals.select_open(checks.journal, observed, settings.nodes)
+    left_out = unfinished_removals.find_left_out(checks.journal, observed, settings.nodes)
+    gone = left_out.keys() - {*removals, *observed}
+    selected = [node for node in declared if node.name not in prepared and node.name not in gone]
     selected_names = {node.name for node in selected}
     deployed_names = list_deployed_nodes(observed, names)
 
@@ -108,14 +115,13 @@ def check_health(
     returned = {each.node for each in causes if each.code == duplicates.RETURNED_CODE}
     selected = [node for node in selected if node.name not in returned]
     deployed_names = [name for name in deployed_names if name not in returned]
-    removals = read_removals(cluster.kube, settings.nodes)
     advice = unfinished_removals.index_advice(removals)
     causes += checks.check_cluster(leaving=advice)
     problems = checks.check_shared_pods(selected_names)
     unfinished = checks.explain_unfinished_deployments(selected, deployed_names)
     staying = [node for node in selected if node.name not in removals or node.name not in observed]
     problems += checks.check_declared_nodes(staying, unfinished, advice)
-    problems += checks.check_deployed_nodes(deployed_names)
+    problems += checks.check_deployed_nodes(deployed_names, advice)
     deployed = [observed[name] for name in deployed_names]
     problems = network_pods.add_problems(problems, cluster.kube, deployed, clock.now())
     problems += _check_other_api_servers(overview, selected_names)
@@ -146,6 +152,8 @@ def check_health(
         *_find_forgotten_cordons(
             deployed, {*settings.nodes, *removals, *(each.node for each in problems)}
         ),
+        *(left_out[node.name] for node in declared if node.name in gone),
+        *checks.find_minions_without_node({*removals, *settings.nodes.keys() - gone}),
     ]
     # Unfinished removals come first, because they explain other problems.
     for message in reversed(describe_removals(cluster, removals, clock.now())):
@@ -166,9 +174,8 @@ def check_health(
         "history": list_recent_runs(cluster.opts, MAX_HISTORY_ENTRIES),
     }
     _correct_api_servers(data["overview"]["api_servers"], problems)
-    if problems:
-        # An unhealthy etcd member is reported for etcd and for its node.
-        problems = list(dict.fromkeys(problems))
+    # An unhealthy etcd member is reported for etcd and for its node.
+    if problems := list(dict.fromkeys(problems)):
         missing = [each.name for each in selected if each.name not in observed]
         hint = _build_hint(settings, advice, certificates, missing, len(problems))
         _add_error(cluster, data, problems, hint)
@@ -186,6 +193,7 @@ class _Checks:
     overview: Overview
     # The selected nodes, or None for all.
     names: Sequence[str] | None
+    journal: JournalRecord | None
 
     def is_selected(self, name: str | None) -> bool:
         return self.names is None or name in self.names
@@ -260,9 +268,8 @@ class _Checks:
         """
         deployed = set(deployed_names)
         nodes = [node for node in selected if node.name in deployed]
-        journal = read_journal(self.cluster.kube) if nodes else None
         last_deployments = read_unfinished_deployments(
-            self.cluster, journal, [node.name for node in nodes]
+            self.cluster, self.journal, [node.name for node in nodes]
         )
         return find_unfinished_deployments(self.cluster, nodes, self.observed, last_deployments)
 
@@ -301,7 +308,9 @@ class _Checks:
                 problems += find_cordon_problems(node_obj, advice=advice.get(node.name))
         return problems
 
-    def check_deployed_nodes(self, names: Sequence[str]) -> list[Problem]:
+    def check_deployed_nodes(
+        self, names: Sequence[str], advice: Mapping[str, Text]
+    ) -> list[Problem]:
         """Check the kubelets and Pod subnets of these nodes. Undeclared ones must be Ready too."""
         nodes = [self.observed[name] for name in names]
         problems = pod_subnets.find_missing_subnets(nodes)
@@ -311,8 +320,28 @@ class _Checks:
         for name in names:
             if name not in self.settings.nodes:
                 problems += find_ready_problems(self.observed[name])
+                if has_failed_pod_test(self.observed[name]):
+                    problems += find_cordon_problems(self.observed[name], False, advice.get(name))
             problems += nodes_health.find_out_of_service_problems(self.observed[name])
         return problems
+
+    def find_minions_without_node(self, known: Collection[str]) -> list[Problem]:
+        """Report the accepted minions that nothing explains. They may be unrelated machines."""
+        cluster = self.cluster
+        explained = {*known, *self.observed, *prepared_hosts.list_names(cluster)}
+        names = cluster.minions().accepted() - explained - {get_master_node(cluster.opts)}
+        return [
+            label_with_node(
+                "minion-without-node",
+                name,
+                Hint(
+                    "the master accepts its minion, but it has no Node. If it was a node, its host"
+                    " may still run Pods; declare and expand it, or see what is left to remove: ",
+                    build_command("remove_node", name, dry_run=True),
+                ),
+            )
+            for name in filter(self.is_selected, sorted(names))
+        ]
 
     def run_pod_test(
         self, names: Sequence[str], progress: Progress
@@ -389,11 +418,11 @@ def _correct_api_servers(summary: ApiServersSummary, problems: Sequence[Problem]
 def _find_forgotten_cordons(
     nodes: Sequence[NodeObject], known: Collection[str | None]
 ) -> list[Problem]:
-    """Report the intact, undeclared nodes that an abandoned replacement has left cordoned."""
+    """Report the undeclared nodes that an unfinished run has left cordoned."""
     problems = []
     for node_obj in nodes:
         name = get_name(node_obj)
-        if name not in known and is_cordoned_by_us(node_obj) and not awaits_pod_test(node_obj):
+        if name not in known and is_cordoned_by_us(node_obj):
             problems += find_cordon_problems(node_obj, declared=False)
     return problems
 
@@ -453,16 +482,12 @@ def _build_hint(
     # An unregistered node causes no other problem.
     if problem_count - len(unregistered) > 1:
         hints.append("start with the first problem, which often causes the others")
-    if unregistered:
-        hints.append("if you have removed a node, delete it from the declaration too")
-    if len(unregistered) > MAX_FIRST_NAMES and excluded:
-        hints.append("end the unfinished removals before you add the unregistered nodes")
-    elif len(unregistered) > MAX_FIRST_NAMES:
-        hints.append(Hint("then add all unregistered nodes: ", build_command("expand")))
+    if len(unregistered) > MAX_FIRST_NAMES:
+        hints.append(Hint("add all unregistered nodes: ", build_command("expand")))
     elif unregistered:
         subject = "node" if len(unregistered) == 1 else "nodes"
         command = build_command("expand", ",".join(unregistered))
-        hints.append(Hint(f"otherwise add the unregistered {subject}: ", command))
+        hints.append(Hint(f"add the unregistered {subject}: ", command))
     unreachable = [name for name, each in certificates.items() if isinstance(each, minions.Silence)]
     unreachable = [name for name in unreachable if name not in excluded]
     hints += cluster_checks.format_minion_hints(settings.nodes, unreachable)

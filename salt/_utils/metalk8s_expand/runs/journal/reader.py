@@ -15,6 +15,7 @@ from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.errors import DeadlineError, UnreachableError
 from metalk8s_expand.platform.hints import RUNNER_PREFIX, Command, Hint
 from metalk8s_expand.platform.kubernetes.client import Kube, LeaseClient
+from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.problems import MessageList, Problem, label_with_node, to_problem
 from metalk8s_expand.runs.journal import record as journal_record
 from metalk8s_expand.runs.journal.record import NAME, NAMESPACE, JournalRecord
@@ -72,7 +73,8 @@ def read_journal(kube: Kube) -> JournalRecord | None:
 def read_removals(kube: Kube, declared: Collection[str]) -> Removals:
     """Return the unfinished removals by node name, including those of an active run."""
     record = read_journal(kube)
-    return select_open(kube.node, record, declared) if record else {}
+    nodes = kube.nodes() if record and record.removals else []
+    return select_open(record, {get_name(node_obj): node_obj for node_obj in nodes}, declared)
 
 
 def describe_removals(cluster: ClusterContext, removals: Removals, now: float) -> list[Problem]:

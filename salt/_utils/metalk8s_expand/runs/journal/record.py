@@ -38,8 +38,9 @@ MAX_BYTES = 900_000
 MAX_TIMESTAMP = 1e12
 # Replaces the job ID in ``JournalRecord.unfinished`` once a removal starts to dismantle the node.
 REMOVAL_STARTED = "removal"
-# A value of ``RemovalIntent.cordon``.
-CORDON_SET = "set"
+# How many removed nodes are remembered besides the declared ones. A restored backup of the
+# declaration may list them again.
+MAX_UNDECLARED_DEPARTURES = 1000
 # The steps that dismantled a node in the older releases whose journals have no ``unfinished``
 # field. This set describes those releases, so it must not be updated.
 LEGACY_DESTRUCTIVE_STEPS = frozenset(
@@ -76,12 +77,15 @@ class RoleAddition:
 
 @dataclass(frozen=True)
 class Redeployment:
-    """A deployment of a node by a request with ``redeploy=True`` that has not succeeded yet."""
+    """One node of a request with ``redeploy=True`` that has not succeeded yet."""
 
     # Identifies the request and the node's declaration.
     request: str
-    # When the deployment started, in seconds since the epoch.
+    # When the deployment or else the request started, in seconds since the epoch.
     since: float
+    # The same for all nodes of the request.
+    group: str
+    is_started: bool = False
     is_verified: bool = False
 
     def belongs_to(self, request: str | None, now: float) -> bool:
@@ -97,14 +101,22 @@ class RemovalIntent:
     new: str = ""
     # The options with which to repeat the command.
     arguments: Mapping[str, object] = field(default_factory=dict)
-    # What already kept the node out of service, such as an operator's cordon.
-    outage: str = ""
     # The UID of its Node, if that is known.
     uid: str = ""
-    # The state of its cordon. Older releases only recorded an intent as they set the cordon.
-    cordon: str = CORDON_SET
     # The ID of the run that has recorded it.
     run: str = ""
+
+
+@dataclass(frozen=True)
+class DepartedHost:
+    """A host whose removal has passed its point of no return."""
+
+    # Without any, the record is about every host of that name.
+    addresses: tuple[str, ...] = ()
+    # A digest of its declared SSH host key, if it had one.
+    host_key: str = ""
+    # In seconds since the epoch.
+    since: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -160,9 +172,10 @@ class JournalRecord:
     joining: tuple[str, ...] = ()
     # The address of each host that a removal has yet to wipe. Nothing else may be left of its node.
     unwiped: Mapping[str, str] = field(default_factory=dict)
-    # The removals that no run has finished or undone. The cluster does not show these, because a
-    # half-removed node looks like a half-added one.
+    # The requests that no run has finished or undone. ``select_open`` says which still stand.
     removals: Mapping[str, RemovalIntent] = field(default_factory=dict)
+    # By node. The cluster does not show these, because a removed node looks like a new one.
+    departed: Mapping[str, DepartedHost] = field(default_factory=dict)
     # By node. The cluster does not show these, because a redeployed node looks as it did before.
     redeploying: Mapping[str, Redeployment] = field(default_factory=dict)
 
@@ -185,9 +198,13 @@ class JournalRecord:
         """The steps in ``nodes`` that this run started, without those of earlier runs."""
         return {name: step for name, step in self.nodes.items() if step.since >= self.started}
 
+    def is_dismantled(self, node: str) -> bool:
+        """Return whether a removal is past its point of no return, and has not ended."""
+        return self.unfinished.get(node) == REMOVAL_STARTED
+
     def get_unwiped_address(self, node: str) -> str | None:
         """Return where a partly removed node is still installed, unless it was deployed since."""
-        return self.unwiped.get(node) if self.unfinished.get(node) == REMOVAL_STARTED else None
+        return self.unwiped.get(node) if self.is_dismantled(node) else None
 
     def get_role_addition(self, node_obj: NodeObject) -> RoleAddition | None:
         """Return the addition recorded for this Node, but not for an earlier Node of its name."""
@@ -225,6 +242,7 @@ def build_next_record(previous: JournalRecord | None, new: JournalRecord) -> Jou
         joining=previous.joining,
         redeploying=previous.redeploying,
         removals=previous.removals,
+        departed=previous.departed,
         unwiped={
             name: address
             for name, address in previous.unwiped.items()
@@ -275,6 +293,7 @@ def _dump_json(record: JournalRecord) -> str:
         "joining": record.joining,
         "redeploying": {name: asdict(entry) for name, entry in record.redeploying.items()},
         "removals": {name: asdict(entry) for name, entry in record.removals.items()},
+        "departed": {name: asdict(entry) for name, entry in record.departed.items()},
     }
     return json.dumps(fields, separators=(",", ":"), sort_keys=True)
 
@@ -306,6 +325,8 @@ def parse(text: str) -> JournalRecord | None:
         record = replace(record, joining=tuple(sorted(names)))
     if "removals" not in fields:
         record = replace(record, removals=_infer_removals(record))
+    if "departed" not in fields:
+        record = replace(record, departed=_infer_departures(record))
     return record
 
 
@@ -348,12 +369,24 @@ def _parse_fields(fields: Mapping[str, Any]) -> JournalRecord:
         joining=tuple(map(str, fields.get("joining", ()))),
         redeploying={
             str(name): Redeployment(
-                str(entry["request"]), parse_timestamp(entry["since"]), entry["is_verified"] is True
+                str(entry["request"]),
+                parse_timestamp(entry["since"]),
+                str(entry.get("group", "")),
+                entry.get("is_started", True) is True,
+                entry["is_verified"] is True,
             )
             for name, entry in fields.get("redeploying", {}).items()
         },
         removals={
             str(name): _parse_intent(entry) for name, entry in fields.get("removals", {}).items()
+        },
+        departed={
+            str(name): DepartedHost(
+                tuple(map(str, entry["addresses"])),
+                str(entry["host_key"]),
+                parse_timestamp(entry["since"]),
+            )
+            for name, entry in fields.get("departed", {}).items()
         },
     )
 
@@ -362,9 +395,7 @@ def _parse_intent(fields: Mapping[str, Any]) -> RemovalIntent:
     return RemovalIntent(
         new=str(fields["new"]),
         arguments={**fields["arguments"]},
-        outage=str(fields["outage"]),
         uid=str(fields["uid"]),
-        cordon=str(fields.get("cordon", CORDON_SET)),
         run=str(fields.get("run", "")),
     )
 
@@ -421,6 +452,14 @@ def _infer_removals(record: JournalRecord) -> dict[str, RemovalIntent]:
         name: RemovalIntent(replacements.get(name, ""))
         for name, job in record.unfinished.items()
         if job == REMOVAL_STARTED
+    }
+
+
+def _infer_departures(record: JournalRecord) -> dict[str, DepartedHost]:
+    """Return those that a journal of release 0.6.0 or older shows. It has no finished ones."""
+    return {
+        name: DepartedHost((record.unwiped[name],) if name in record.unwiped else ())
+        for name in filter(record.is_dismantled, record.unfinished)
     }
 
 

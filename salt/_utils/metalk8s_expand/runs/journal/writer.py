@@ -18,7 +18,7 @@ import math
 from collections.abc import Callable, Collection, Container, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, UnreachableError
@@ -31,6 +31,7 @@ from metalk8s_expand.runs.journal.record import (
     DATA_KEY,
     NAME,
     NAMESPACE,
+    DepartedHost,
     JournalRecord,
     Redeployment,
     RemovalIntent,
@@ -39,6 +40,7 @@ from metalk8s_expand.runs.journal.record import (
 from metalk8s_expand.runs.locking.lock import FOLLOW_HINT
 from metalk8s_expand.runs.locking.rules import LockLostError
 from metalk8s_expand.runs.output.log_lines import LogLine, NodeUpdate
+from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH, compute_digest
 from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)
@@ -71,7 +73,6 @@ class JournalWriter:
         self._flush_failed_at = -math.inf
         self._is_batching = False
         self._has_pending_changes = False
-        self._redeployments: Mapping[str, str] = {}
         self._config_map = self._retry(lambda: kube.config_map(NAMESPACE, NAME))
         previous = record.parse_config_map(self._config_map)
         if previous is not None:
@@ -124,21 +125,14 @@ class JournalWriter:
         self.record = replace(self.record, nodes=nodes)
         self.save()
 
-    def step_started(self, node: str, step: str, disables_node: bool = False) -> None:
+    def step_started(self, node: str, step: str) -> None:
         """Record in the journal that a node is about to start a step.
 
-        A ``disables_node`` step also marks the node as partly removed. Raises LockLostError or
-        UnreachableError if the journal cannot be written; the step must then not start.
+        Raises LockLostError or UnreachableError if the journal cannot be written; the step must
+        then not start.
         """
-        was_marked = self.record.unfinished.get(node) == record.REMOVAL_STARTED
         self._set_step(node, record.StepInProgress(step, self._clock.now()))
-        if disables_node:
-            self._set_unfinished(node, record.REMOVAL_STARTED)
-            self.forget_role_addition(node)
-        if disables_node and not was_marked:
-            self.save()
-        else:
-            self._write_or_batch(self.save)
+        self._write_or_batch(self.save)
 
     def job_started(self, node: str, job: str) -> None:
         """Record the Salt job of a node's current step before starting the job."""
@@ -147,8 +141,9 @@ class JournalWriter:
         self._set_step(node, replace(step, job=job))
         if step.step == StepName.DEPLOY:
             self._set_unfinished(node, job)
-            if request := self._redeployments.get(node):
-                self._set_redeployment(node, Redeployment(request, self._clock.now()))
+            self._update_redeployment(
+                node, since=self._clock.now(), is_started=True, is_verified=False
+            )
         self.save()
 
     def node_created(self, node: str) -> None:
@@ -186,23 +181,33 @@ class JournalWriter:
     def cover_nodes(self, names: Container[str], redeployments: Mapping[str, str] = {}) -> None:
         """Forget the redeployments of these nodes, except those that this run continues.
 
-        ``redeployments`` has the ``Redeployment.request`` of each node that it may deploy again.
+        A request ends once others have taken over all the nodes that it had yet to deploy.
+        ``redeployments`` has the ``Redeployment.request`` of each node that this run may deploy.
         """
-        self._redeployments = redeployments
         now = self._clock.now()
+        group = compute_digest({"nodes": sorted(redeployments)})[:SHORT_DIGEST_LENGTH]
+        entries = self.record.redeploying
         kept = {
             name: entry
-            for name, entry in self.record.redeploying.items()
+            for name, entry in entries.items()
             if entry.belongs_to(redeployments.get(name) if name in names else entry.request, now)
         }
-        if kept != self.record.redeploying:
+        ended = {entries[name].group for name in entries.keys() - kept.keys()}
+        # A change of one node's declaration does not end the request that this run repeats.
+        ended.discard(group)
+        ended -= {entry.group for entry in kept.values() if not entry.is_verified}
+        kept = {name: entry for name, entry in kept.items() if entry.group not in ended}
+        for name, request in redeployments.items():
+            kept.setdefault(name, Redeployment(request, now, group))
+        if kept != entries:
             self.record = replace(self.record, redeploying=kept)
             self.try_save()
 
     def redeployment_checked(self, node: str, has_passed: bool) -> None:
         """Record that the request need not deploy a node once more, or else that it has to."""
-        if entry := self.record.redeploying.get(node):
-            self._set_redeployment(node, replace(entry, is_verified=True) if has_passed else None)
+        entry = self.record.redeploying.get(node)
+        if entry and entry.is_started:
+            self._update_redeployment(node, is_started=has_passed, is_verified=has_passed)
             self.try_save()
 
     def record_joining(self, node: str) -> None:
@@ -256,7 +261,7 @@ class JournalWriter:
         """Record which nodes a request keeps, and which it removes. It overrules earlier ones.
 
         Of the other intents, only those ``still_open`` are kept. Otherwise a cordon by this run
-        could revive a removal that the operator has withdrawn.
+        could revive a removal that the operator has called off.
         """
         # A replacement cannot finish once its new node is removed, or takes another node's place.
         taken = {name for name, intent in leaving.items() if intent.new != name}
@@ -267,9 +272,47 @@ class JournalWriter:
             if name in still_open and name not in staying and intent.new not in taken
         }
         removals.update(leaving)
-        if removals != self.record.removals:
-            self.record = replace(self.record, removals=removals)
+        departed = {
+            name: host
+            for name, host in self.record.departed.items()
+            if name not in staying or name in leaving
+        }
+        if (removals, departed) != (self.record.removals, self.record.departed):
+            self.record = replace(self.record, removals=removals, departed=departed)
             self.save()
+
+    @contextmanager
+    def record_departure(
+        self, node: str, host: DepartedHost, declared: Container[str]
+    ) -> Iterator[None]:
+        """Store that a host has left, and take that back if the ``with`` block raises."""
+        before = self.record
+        if before.is_dismantled(node) and node in before.departed:
+            yield
+            return
+        departed = _put(before.departed, node, host)
+        undeclared = [name for name in departed if name not in declared]
+        undeclared.sort(key=lambda name: departed[name].since)
+        for name in undeclared[: -record.MAX_UNDECLARED_DEPARTURES]:
+            del departed[name]
+        self.record = replace(before, departed=departed)
+        self._set_unfinished(node, record.REMOVAL_STARTED)
+        self.forget_role_addition(node)
+        try:
+            self.save()
+            yield
+        except Exception:
+            self.record = replace(
+                self.record,
+                departed=before.departed,
+                unfinished=before.unfinished,
+                role_additions=before.role_additions,
+            )
+            raise
+
+    def forget_departure(self, node: str) -> None:
+        """Record that the node's name now stands for its replacement."""
+        self.record = replace(self.record, departed=_put(self.record.departed, node, None))
 
     def close_intent(self, node: str) -> None:
         """Record that the goal of a node's removal or replacement has been observed."""
@@ -327,8 +370,10 @@ class JournalWriter:
     def _set_step(self, node: str, step: record.StepInProgress | None) -> None:
         self.record = replace(self.record, nodes=_put(self.record.nodes, node, step))
 
-    def _set_redeployment(self, node: str, entry: Redeployment | None) -> None:
-        self.record = replace(self.record, redeploying=_put(self.record.redeploying, node, entry))
+    def _update_redeployment(self, node: str, **changes: Any) -> None:
+        if entry := self.record.redeploying.get(node):
+            redeploying = _put(self.record.redeploying, node, replace(entry, **changes))
+            self.record = replace(self.record, redeploying=redeploying)
 
     def _set_unfinished(self, node: str, job: str | None) -> None:
         self.record = replace(self.record, unfinished=_put(self.record.unfinished, node, job))

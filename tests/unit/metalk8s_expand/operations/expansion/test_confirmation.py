@@ -164,6 +164,7 @@ class TestConfirmation:
             runner.expand(confirm=True)
         assert operator.asked == []
 
+    @pytest.mark.usefixtures("drift_is_new")
     def test_queue_asks_nothing(self, make_runner: MakeRunner) -> None:
         operator = FakeOperator("no")
         runner = self.drifted(make_runner)

@@ -23,6 +23,7 @@ from metalk8s_expand.platform.kubernetes.client import NODES_PATH
 from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
 from metalk8s_expand.platform.salt.salt_ssh import SaltSsh
 from metalk8s_expand.platform.salt.states import orchestrations
+from metalk8s_expand.runs.journal.record import DepartedHost
 from metalk8s_expand.runs.reports.current_notes import PROXY_RESTART_CODE
 from tests.fakes import journal
 from tests.fakes.clock import FakeClock
@@ -358,8 +359,9 @@ class TestUnfinishedDeployment:
         written = journal.writer(runner.cluster.kube)
         written.step_started("w-1", "drain")
         written.step_started("w-2", "drain")
-        written.step_started("w-2", "retire", disables_node=True)
-        [item] = runner.plan()["workers"]
+        with written.record_departure("w-2", DepartedHost(), ()):
+            assert runner.plan()["workers"] == []
+        [item] = runner.plan("w-1,w-2")["workers"]
         assert (item["node"], steps_of(item)) == ("w-2", DEPLOYED_AGAIN)
 
     def test_cordon_of_an_operator_stays(self, make_runner: MakeRunner) -> None:

@@ -48,7 +48,9 @@ class TestErrorAfterTheChanges:
         nodes[0]["metadata"]["uid"] = "uid-w-1"
         return make_runner(*nodes, __cli="salt-run", output="json")
 
-    def test_queue_that_cannot_be_updated_is_a_note(self, drifted: RunnerCalls) -> None:
+    def test_queue_that_cannot_be_updated_is_a_note(
+        self, drifted: RunnerCalls, drift_is_new: mock.Mock
+    ) -> None:
         def down(request: str) -> None:
             if cache.list_reports(drifted.opts):
                 raise UnreachableError("the API is down")
@@ -60,6 +62,7 @@ class TestErrorAfterTheChanges:
         assert "the API is down" in result["report"]["notes"][-1]
         assert [row["node"] for row in result["queue"]] == ["w-1"]
         drifted.cluster.kube.fail = lambda request: None
+        drift_is_new.return_value = True
         assert drifted.work()["done"] == ["w-1"]
 
     def test_full_disk_is_a_note(self, drifted: RunnerCalls) -> None:

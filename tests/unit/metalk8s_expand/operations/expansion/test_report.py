@@ -183,7 +183,7 @@ class TestFollowUp:
         metalk8s.add("cp-1")
         metalk8s.run_until_killed("remove_node cp-1", lambda: metalk8s.nodes_with("cordon changed"))
 
-        report = metalk8s.expand()
+        report = metalk8s.expand("cp-1")
 
         assert "uncordon" in [step["name"] for step in report["nodes"][0]["steps"]]
         assert (report["retcode"], report["follow_up"]) == (0, [])

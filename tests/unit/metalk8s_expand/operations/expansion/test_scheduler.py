@@ -516,7 +516,7 @@ def test_journal_records_start_and_end_of_every_step(setting: Any) -> None:
 def test_step_does_not_start_if_journal_fails(setting: Any) -> None:
     scenario = setting(node("w-1"))
 
-    def fail(name: str, step: str, disables_node: bool) -> None:
+    def fail(name: str, step: str) -> None:
         if step == "deploy":
             raise UnreachableError("the API does not answer")
 

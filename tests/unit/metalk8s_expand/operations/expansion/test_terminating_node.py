@@ -136,6 +136,7 @@ class TestOtherCommands:
         [finding] = result["findings"]
         assert_advises_removal_first(finding)
 
+    @pytest.mark.usefixtures("drift_is_new")
     def test_queue_keeps_the_request_and_serves_others(self, site: FakeSite) -> None:
         site.runner.request("w-1")
         site.runner.request("w-2")

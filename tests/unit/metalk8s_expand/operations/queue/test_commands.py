@@ -83,6 +83,7 @@ class TestRequests:
         assert "20260101000000" in result["locked"]
         assert ([row["attempts"] for row in result["queue"]], result["retcode"]) == ([0], 0)
 
+    @pytest.mark.usefixtures("drift_is_new")
     def test_killed_worker_keeps_the_request_and_counts_its_attempt(
         self, make_runner: MakeRunner
     ) -> None:
@@ -130,6 +131,7 @@ class TestRequests:
         assert (attempts[0], row["attempts"], row["last"] - began >= 60) == (0, 1, True)
         assert runner.work()["report"] is None, "the pause follows the attempt, not the wait"
 
+    @pytest.mark.usefixtures("drift_is_new")
     def test_node_that_others_add_before_the_lock_is_done(self, make_runner: MakeRunner) -> None:
         runner = self.changed_at_the_lock(
             make_runner, lambda kube: kube.put(NODES_PATH, node("w-1"))
@@ -138,6 +140,7 @@ class TestRequests:
         assert [item["name"] for item in result["report"]["nodes"]] == ["w-2"]
         assert (result["report"]["ok"], result["queue"]) == (True, [])
 
+    @pytest.mark.usefixtures("drift_is_new")
     def test_node_that_is_refused_since_the_lock_is_left_alone(
         self, make_runner: MakeRunner
     ) -> None:
@@ -156,6 +159,7 @@ class TestRequests:
         result = runner.work()
         assert (result["report"]["nodes"], result["queue"][0]["attempts"]) == ([], 2)
 
+    @pytest.mark.usefixtures("drift_is_new")
     def test_cluster_that_is_unhealthy_since_the_lock_costs_no_attempt(
         self, make_runner: MakeRunner
     ) -> None:

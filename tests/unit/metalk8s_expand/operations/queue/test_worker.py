@@ -30,6 +30,7 @@ from tests.fakes.clock import FakeClock
 from tests.fakes.kube import FakeKube, down
 
 NAMES = ("w-1", "w-2", "w-3")
+DEPLOYED = {"nodeInfo": {"kubeletVersion": "v1"}}
 
 
 class Site:
@@ -115,9 +116,9 @@ class Site:
             submit_request(self.kube, self.settings, name, False, self.clock)
 
     def work(self) -> dict[str, Any]:
-        turn = QueueWorker(
-            self.kube, self, self.settings, self.plan, lambda *_: {}, self.expand, self.clock
-        )
+        for name in self.there:
+            self.kube.nodes_by_name[name] = {"metadata": {"name": name}, "status": DEPLOYED}
+        turn = QueueWorker(self.kube, self, self.settings, self.expand, self.clock)
         return turn.process()
 
     @property

@@ -7,7 +7,6 @@ import pytest
 
 from metalk8s_expand.cluster import etcd_snapshot
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned
-from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
 from metalk8s_expand.platform.errors import ConflictError, PreflightError
 from metalk8s_expand.platform.salt import running_jobs
 from metalk8s_expand.platform.salt.running_jobs import RunnerProcess
@@ -19,11 +18,12 @@ from tests.fakes.nodes import ready_node
 from tests.fakes.pods import pod
 from tests.results import error_of, step_names
 from tests.simulation.etcd import Member
+from tests.simulation.events import select_destructive
 from tests.simulation.machines import ETCD, Machine
 from tests.simulation.removal import ADDRESSES
 
 UPGRADE = RunnerProcess(("state.orchestrate", "metalk8s.orchestrate.upgrade"), 7)
-DESTRUCTIVE_STEPS = [step.name.value for step in REMOVAL_STEPS if step.disables_node]
+DESTRUCTIVE_STEPS = ["out_of_service", "api_server", "member", "retire", "key", "node"]
 
 
 def remove_with_step(cluster, step):
@@ -342,8 +342,11 @@ class TestChangeDuringTheRun:
 
         before_step("retire", uncordon)
 
-        assert cluster.remove("w-1")["retcode"] == 0
-        assert cluster.kube.evicted == ["ds", "late", "web"]
+        report = cluster.remove("w-1")
+
+        expected = (0, ["ds", "late", "web"]) if is_cordoned_again else (5, ["web"])
+        assert (report["retcode"], cluster.kube.evicted) == expected
+        assert cluster.machine("w-1").is_wiped == is_cordoned_again
 
     def test_dead_node_is_cordoned_again_before_its_pods_are_released(self, cluster, before_step):
         cluster.power_off("w-1")
@@ -363,21 +366,15 @@ class TestChangeDuringTheRun:
         assert is_cordoned(node)
 
     @pytest.mark.parametrize("step", DESTRUCTIVE_STEPS)
-    def test_destructive_step_marks_the_node_as_partly_removed(self, cluster, step, before_step):
+    def test_only_a_destructive_action_marks_the_node(self, cluster, step, before_step):
         before_step(step, lambda: cluster.master.other_runners.append(UPGRADE))
 
         assert remove_with_step(cluster, step)["retcode"] == 9
-        assert "cp-1" in read_journal(cluster.kube).unfinished
-
-    def test_destructive_steps_are_those_that_break_the_node(self):
-        assert DESTRUCTIVE_STEPS == [
-            "out_of_service",
-            "api_server",
-            "member",
-            "retire",
-            "key",
-            "node",
-        ]
+        has_acted = bool(
+            select_destructive(cluster.events) or cluster.nodes_with("out-of-service changed")
+        )
+        journal = read_journal(cluster.kube)
+        assert ("cp-1" in journal.unfinished, "cp-1" in journal.departed) == (has_acted, has_acted)
 
     @pytest.mark.parametrize("step", DESTRUCTIVE_STEPS)
     def test_metalk8s_starts_an_operation(self, cluster, step, before_step):

@@ -35,9 +35,8 @@ def add_pending_work(
     blocking = _find_blocking_learners(snapshot, settings, record, plan) if record else {}
     work = _find_recorded_work(snapshot, record, plan, blocking) if record else {}
     warnings = list(plan.warnings)
-    removals: unfinished_removals.Removals = {}
+    removals = unfinished_removals.select_open(record, snapshot.nodes, settings.nodes)
     if record:
-        removals = unfinished_removals.select_open(snapshot.nodes.get, record, settings.nodes)
         warnings += _describe_undone_removals(plan.kept - {snapshot.removed}, removals)
         warnings += _describe_abandoned_learners(settings, {**record.learners, **blocking})
         warnings += _describe_unfinished_roles(snapshot, record, plan, removals)

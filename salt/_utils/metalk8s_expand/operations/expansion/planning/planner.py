@@ -288,7 +288,7 @@ def _hash_redeployments(settings: Settings, nodes: Sequence[NodeSpec]) -> dict[s
 def _is_redeployed(entry: Redeployment, node_obj: NodeObject, condition: NodeDiagnosis) -> bool:
     """Return whether a successful deployment is verified, or still held for this run to verify."""
     is_intact = not condition.problems and not condition.role_change.added
-    return is_intact and (entry.is_verified or is_cordoned_by_us(node_obj))
+    return is_intact and entry.is_started and (entry.is_verified or is_cordoned_by_us(node_obj))
 
 
 def _describe_redeployed(names: Sequence[str]) -> list[Problem]:

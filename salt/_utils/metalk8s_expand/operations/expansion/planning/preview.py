@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from typing import cast
@@ -35,8 +35,9 @@ from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.problems import Problem, serialize_details, serialize_texts
 from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.journal.reader import describe_removals
+from metalk8s_expand.runs.journal.reader import describe_removals, read_journal
 from metalk8s_expand.runs.output.progress import Progress
+from metalk8s_expand.runs.unfinished_removals import find_left_out
 
 
 def preview_expansion(
@@ -61,16 +62,19 @@ def preview_expansion(
     earlier_jobs = run.earlier_jobs if run else ()
     with cluster.cache_reads():
         snapshot = snapshot or read_snapshot(cluster)
-        errors = [check_cluster(cluster, snapshot, settings, request, earlier_jobs)]
-        plan = plan_request(cluster, snapshot, settings, request, clock)
+        names, skipped = select_nodes(cluster, snapshot, settings, request)
+        nodes = settings.select_nodes(names)
+        errors = [cluster_checks.check_cluster(cluster, snapshot, settings, nodes, earlier_jobs)]
+        plan = plan_request(cluster, snapshot, settings, request, names, clock)
         errors.append(approvals.find_change(cluster.opts, settings, plan, options.plan))
         errors.append(check_plan(cluster, snapshot, settings, plan))
         repeat = partial(build_expand_command, request, options)
         errors.append(drains.check_consent(plan, options, repeat))
-        warnings = list_warnings(cluster, snapshot, settings, plan)
+        warnings = [*skipped.values(), *list_warnings(cluster, snapshot, settings, plan)]
         if save:
             # A report must not have this advice, because its run may have undone the removal.
-            warnings += describe_removals(cluster, plan.removals, clock.now())
+            removals = describe_removals(cluster, plan.removals, clock.now())
+            warnings += [each for each in removals if each.node not in skipped]
         if not preflight:
             warnings += unverified_hosts.predict_rejections(
                 cluster.opts, settings, plan.hosts_to_check, is_declared=not request.overrides
@@ -98,22 +102,25 @@ def preview_expansion(
 def serialize_preview(
     plan: Plan, settings: Settings, request: ExpandRequest, warnings: Sequence[Problem]
 ) -> PreviewData:
-    data = cast(PreviewData, {**plan.as_dict(), **request.to_saved(settings)})
+    data = cast(PreviewData, {**plan.as_dict(), **request.to_saved(settings, plan.names)})
     data["warnings"] = serialize_texts(warnings)
     data["warning_details"] = serialize_details(warnings)
     return data
 
 
-def check_cluster(
-    cluster: ClusterContext,
-    snapshot: ClusterSnapshot,
-    settings: Settings,
-    request: ExpandRequest,
-    earlier_jobs: Collection[str],
-) -> ExpandError | None:
-    """Return why the cluster cannot take the requested nodes now, or None."""
-    nodes = settings.select_nodes(request.selection.resolve(settings))
-    return cluster_checks.check_cluster(cluster, snapshot, settings, nodes, earlier_jobs)
+def select_nodes(
+    cluster: ClusterContext, snapshot: ClusterSnapshot, settings: Settings, request: ExpandRequest
+) -> tuple[tuple[str, ...] | None, dict[str, Problem]]:
+    """Return the nodes to work on (None for all), and why other selected ones are skipped.
+
+    Only its exact name selects a node that was removed, or whose removal has begun.
+    """
+    names = request.selection.resolve(settings)
+    selected = settings.nodes if names is None else names
+    left_out = find_left_out(read_journal(cluster.kube), snapshot.nodes, settings.nodes)
+    exact = set(request.selection.nodes or ())
+    skipped = {name: left_out[name] for name in selected if name in left_out and name not in exact}
+    return tuple(name for name in selected if name not in skipped) if skipped else names, skipped
 
 
 def plan_request(
@@ -121,10 +128,10 @@ def plan_request(
     snapshot: ClusterSnapshot,
     settings: Settings,
     request: ExpandRequest,
+    names: Sequence[str] | None,
     clock: Clock,
 ) -> Plan:
-    """Plan the steps of the requested nodes, and the work that follows them."""
-    names = request.selection.resolve(settings)
+    """Plan the steps of the nodes from ``select_nodes``, and the work that follows them."""
     undeclared = names if names and request.overrides else ()
     plan = planner.compute_plan(
         cluster, snapshot, settings, names, clock, request.options, undeclared

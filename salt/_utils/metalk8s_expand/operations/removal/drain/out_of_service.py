@@ -72,8 +72,9 @@ def _has_leftovers(removal: Removal) -> bool:
 def _add_taint(removal: Removal) -> bool:
     """Add the out-of-service taint, and return whether the planned Node still exists."""
     kube = removal.run.cluster.kube
-    safety_checks.ensure_machine_is_down(removal)
-    node = kube.node(removal.name)
+    with removal.record_departure():
+        safety_checks.ensure_machine_is_down(removal)
+        node = kube.node(removal.name)
     if node is None or get_uid(node) != get_uid(removal.inventory.node or {}):
         return False
     if patch := manifest.build_out_of_service_patch(node):
