@@ -26,6 +26,12 @@ def test_master_is_demoted_beside_a_dead_member(operator, cluster):
     assert_recovers(operator)
 
 
+def test_deleted_master_returns_beside_a_reinstalled_one(operator, cluster):
+    cluster.reinstall("cp-1", "fresh")
+    cluster.delete_node("cp-2")
+    assert_recovers(operator)
+
+
 def test_master_is_removed_beside_a_dead_member(operator, cluster):
     cluster.reinstall("cp-1")
     for name in ("cp-1", "cp-2"):
@@ -239,9 +245,10 @@ def test_name_is_not_reused_until_its_old_host_is_wiped(operator, cluster, name)
     cluster.delete_node(name)
     cluster.declare_like(name, name, address=SPARE_ADDRESS)
     operator.wait_until_idle()
-    assert operator.run("expand").exit_code == 5
+    assert operator.run("expand").left_out == {name}
+    assert operator.run(f"expand {name}").exit_code == 5
     assert operator.run(f"register {name}").exit_code == 5
-    assert_recovers(operator)
+    assert_recovers(operator, f"expand {name}")
     assert "wiped" in old.history
 
 

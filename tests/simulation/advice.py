@@ -45,7 +45,7 @@ UPKEEP = re.compile("proxy|controller manager|learner (promoted|removed)|leaders
 # A command applies at once, unless the words before it describe another moment: the return of a
 # host, or an operator who wants a removed node after all.
 ON_RETURN = re.compile("starts again")
-ON_REQUEST = re.compile("To replace the host instead|after all|then add all unregistered")
+ON_REQUEST = re.compile("after all")
 # These accept a loss or a risk, which the operator of the searches never does.
 WAIVER = re.compile("accept_loss|delete_|probe=False")
 COMMAND_IN_PROSE = re.compile(rf"\brun ({'|'.join(RUNS)}) with \w+=")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 
 from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.nodes.cordon import has_failed_pod_test, is_cordoned
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from metalk8s_expand.deployments.metalk8s import releases
 from tests.simulation.machines import API_SERVER, ETCD, KUBELET
@@ -27,7 +28,8 @@ def check_request(cluster, outcome):
             yield from check_removed(cluster, old)
     else:
         check = check_prepared if outcome.function == "prepare" else check_added
-        names = outcome.names or declared
+        left_out = outcome.left_out if outcome.report else cluster.intentions.possibly_left_out
+        names = outcome.names or [name for name in declared if name not in left_out]
         if outcome.function == "work":
             names = [node["name"] for node in outcome.report.get("nodes", ()) if node["ok"]]
         for name in names:
@@ -111,6 +113,8 @@ def check_health(cluster):
     nodes = cluster.kube.nodes_by_name
     declared = cluster.read_declaration().nodes
     for name, spec in declared.items():
+        if name in cluster.intentions.possibly_removed and name not in nodes:
+            continue
         machine = cluster.machines[spec.address]
         is_prepared = name not in nodes and (machine.name == name or _was_prepared(cluster, spec))
         if not is_prepared or KUBELET in machine.installed:
@@ -120,6 +124,8 @@ def check_health(cluster):
             yield f"{name} has a copy"
         if name not in declared and "status" in node:
             yield from _check_running(cluster, cluster.machine(name), _read_roles(node))
+            if has_failed_pod_test(node) and is_cordoned(node):
+                yield f"{name} has failed its Pod test"
     for member in cluster.etcd.listed.values():
         if member.learner or not cluster.etcd.is_up(member) or member.name not in nodes:
             yield f"the etcd member at {member.address} is not a working voter of a Node"

@@ -1,28 +1,41 @@
-"""What the operator has asked for, and which changes would go against it."""
+"""What the operator has asked for, and which changes would go against it.
+
+A killed command may or may not have got to record something. So the sets whose names have
+"possibly" limit what a command may claim, and the others say what it must respect.
+"""
 
 from __future__ import annotations
 
-from metalk8s_expand.cluster.nodes.cordon import has_claimed_cordon
+from metalk8s_expand.cluster.nodes.cordon import has_claimed_cordon, is_cordoned_by_us
 from metalk8s_expand.runs.journal.reader import read_journal
-from tests.simulation.events import Event, select_destructive
+from tests.simulation import faults, world
+from tests.simulation.events import DESTRUCTIVE
 from tests.simulation.machines import KUBELET
 
 JOINING = ("preparation started", "node created", "deployment started")
+NO_RETURN = (*DESTRUCTIVE, "out-of-service changed", "node withdrawn", "learner removed")
+# These can come between the record of an action and that action.
+INTERRUPTIONS = (*faults.KINDS, world.HOST_DIES, world.API_SERVER_STOPS, world.LOCK_LOST)
 
 
 class Intentions:
     def __init__(self, cluster):
         self._cluster = cluster
-        # The nodes whose removal has begun, and was neither finished nor called off.
-        self._unwanted = set()
-        # Those of them that it has changed.
+        # The nodes whose removal was asked for, and was neither finished nor called off.
+        self.possibly_leaving = set()
+        # Those of them that it has cordoned or dismantled.
         self._leaving = set()
         # Those of them that are only to go if the node of this name takes their place.
         self._successors = {}
-        # The old nodes of replacements that a killed command may not have got to call off.
-        self._possibly_unwanted = set()
-        # The removed nodes that nobody has asked for since.
-        self._removed = set()
+        # The nodes past the point of no return, which nobody has added since.
+        self.possibly_removed = set()
+        # The host that each of them was declared with, or None.
+        self._removed = {}
+        # The nodes that the last command was to remove, and those that it was to add.
+        self._unwanted = set()
+        self._named = set()
+        # The schedulable nodes when it began.
+        self.in_service = set()
         # The machines that the operator has declared to be off for good.
         self.abandoned = set()
         # The UIDs of the Nodes that the operator has cordoned.
@@ -30,118 +43,159 @@ class Intentions:
         # The nodes that an unfinished request has deployed, which its repetition may skip.
         self.redeployed = set()
 
+    def note_call(self, function, arguments, keywords):
+        """Learn from the start of a command, and from what has happened since the last one."""
+        nodes = self._cluster.kube.nodes_by_name
+        self.in_service = {
+            name
+            for name, node in nodes.items()
+            if "status" in node and not node["spec"].get("unschedulable")
+        }
+        # Until its point of no return, a removal is only our cordon.
+        held = {name for name, node in nodes.items() if is_cordoned_by_us(node)}
+        self.possibly_leaving &= held | self.possibly_removed
+        self._leaving &= held | self._removed.keys()
+        self._unwanted, self._named = set(), set()
+        if keywords.get("dry_run"):
+            return
+        names = arguments[0] if arguments else keywords.get("nodes", keywords.get("node"))
+        names = names.split(",") if isinstance(names, str) else list(map(str, names or ()))
+        if function in ("add_node", "expand"):
+            self._named = set(names)
+        elif function == "replace_node":
+            self._named = {keywords.get("new", arguments[-1] if arguments else "")}
+        if function in ("remove_node", "replace_node"):
+            self._unwanted = set(names)
+            self.possibly_leaving.update(names)
+            self._leaving -= self._list_orphans()
+        self._leaving -= self._named
+        for name in self._named:
+            self._removed.pop(name, None)
+
+    def note_event(self, kind, name):
+        if name not in self._unwanted or kind not in NO_RETURN:
+            return
+        self.possibly_removed.add(name)
+        if name not in self._named and kind in DESTRUCTIVE:
+            host = self._read_host(name)
+            is_declared_there = host and host[0] == self._cluster.addresses.get(name)
+            self._removed.setdefault(name, host if is_declared_there else None)
+
+    def note_outcome(self, outcome):
+        cluster = self._cluster
+        if outcome.fault and outcome.fault.kind in INTERRUPTIONS and self._unwanted:
+            journal = read_journal(cluster.kube) if cluster.is_api_up else None
+            names = filter(journal.is_dismantled, self._unwanted) if journal else self._unwanted
+            self.possibly_removed.update(names)
+        if outcome.exit_code == 0:
+            self.possibly_leaving -= {*self._unwanted, *self._named, *self._list_orphans()}
+            self.possibly_removed -= self._named
+            self._leaving -= self._unwanted
+        # Another host has taken the name.
+        for event in outcome.own_events:
+            if event.kind == "deployment started" and event.node not in self._list_barred():
+                self._removed.pop(event.node, None)
+        changed = {event.node for event in outcome.own_events if "proxy" not in event.kind}
+        if outcome.result is None or outcome.report:
+            for name in self._unwanted:
+                # Once the old node is gone, a reused name stands for its successor.
+                is_taken_over = ("node created", name, False) in outcome.events
+                self._successors[name] = None if is_taken_over else outcome.new_name
+        if outcome.exit_code != 0:
+            self._leaving |= (changed & self._unwanted) - self._named
+        self._leaving -= set(filter(cluster.is_removed, self._leaving))
+
     def update(self, outcome):
         """Learn from a command that the operator has chosen to run."""
-        changed = {event.node for event in outcome.own_events if "proxy" not in event.kind}
-        has_started = outcome.result is None or outcome.report or outcome.own_events
-        if outcome.fault and outcome.function == "replace_node" and not has_started:
-            # The fault may have come between the record of the request and its first change.
-            journal = read_journal(self._cluster.kube) if self._cluster.is_api_up else None
-            has_started = journal and not journal.removals.keys().isdisjoint(outcome.names)
         if outcome.is_run and outcome.exit_code == 0 and outcome.keywords.get("redeploy"):
             self.redeployed.difference_update(outcome.names)
         elif outcome.exit_code != 0:
             started = [each for each in outcome.events if each.kind == "deployment started"]
             self.redeployed.update(each.node for each in started)
-        if outcome.function == "request" and outcome.exit_code == 0:
-            self.note_request(*outcome.names)
-        elif has_started and outcome.function in ("remove_node", "replace_node"):
-            self._note_removal(outcome, changed.intersection(outcome.names))
-        elif has_started and outcome.function in ("add_node", "expand", "register"):
-            names = outcome.names or self._cluster.pillar["nodes"]
-            # A run that ends before it reaches a node may leave its removal in force.
-            if outcome.exit_code == 0 and outcome.function in ("add_node", "expand"):
-                self._unwanted.difference_update(names)
-            self._leaving.difference_update(names)
-            self._removed.difference_update(names)
+        if outcome.keywords.get("force"):
+            changed = {event.node for event in outcome.own_events} & self._unwanted
+            dead = [machine for machine in self._cluster.machines.values() if not machine.is_on]
+            self.abandoned.update(machine for machine in dead if machine.name in changed)
 
     @property
     def has_unfinished_replacement(self):
-        return any(map(self._successors.get, self._unwanted | self._possibly_unwanted))
+        return any(map(self._successors.get, self.possibly_leaving))
+
+    @property
+    def possibly_left_out(self):
+        return self.possibly_leaving | self.possibly_removed
 
     def is_settled(self, name):
         """Return whether neither a removal nor a deployment of a node is under way."""
         annotations = self._cluster.node(name)["metadata"]["annotations"]
         is_marked = any(key.endswith(("in-progress", "probe-pending")) for key in annotations)
         is_held = has_claimed_cordon(self._cluster.node(name))
-        return name not in self._unwanted and not is_marked and not is_held
+        return name not in self.possibly_left_out and not is_marked and not is_held
 
-    def note_uncordon(self, name):
-        """That calls off the removal of a node that was only drained."""
-        is_intact = self._cluster.minions.find(name) and not any(
-            event.node == name for event in select_destructive(self._cluster.events)
-        )
-        if is_intact:
-            self._leaving.discard(name)
+    def list_leaving(self):
+        """Return the nodes whose removal stands. Deleting the new node's entry calls one off."""
+        declared = self._cluster.pillar["nodes"]
+        orphans = {old for old, new in self._successors.items() if new and new not in declared}
+        nodes = self._cluster.kube.nodes_by_name
+        return {
+            name
+            for name in self._leaving - orphans
+            if name in self._removed or is_cordoned_by_us(nodes.get(name, {}))
+        }
 
-    def note_request(self, name):
-        self._removed.discard(name)
+    def _list_barred(self):
+        return {
+            name for name, host in self._removed.items() if host and host == self._read_host(name)
+        }
 
-    def _note_removal(self, outcome, names):
-        cluster = self._cluster
-        if outcome.keywords.get("force"):
-            dead = [machine for machine in cluster.machines.values() if not machine.is_on]
-            self.abandoned.update(machine for machine in dead if machine.name in names)
-        # Whoever removes the new node of a replacement has called that replacement off.
-        for old, new in self._successors.items():
-            if new in outcome.names and new != outcome.new_name and old not in outcome.names:
-                if old in self._unwanted and outcome.result is None and not outcome.own_events:
-                    self._possibly_unwanted.add(old)
-                for group in (self._unwanted, self._leaving, self._removed):
-                    group.discard(old)
-        self._leaving |= names
-        self._unwanted.update(outcome.names)
-        if outcome.exit_code == 0:
-            self._unwanted.difference_update(outcome.names)
-        for name in outcome.names:
-            # Once the old node is gone, a reused name stands for its successor.
-            is_taken_over = (
-                outcome.new_name == name and Event("node created", name) in outcome.events
-            )
-            self._successors[name] = None if is_taken_over else outcome.new_name
-        if new := outcome.new_name:
-            self._leaving.discard(new)
-            self._removed.discard(new)
-        finished = set(filter(cluster.is_removed, self._leaving))
-        self._leaving -= finished
-        self._removed |= finished
+    def _list_orphans(self):
+        """Whoever removes the new node of a replacement, or uses it for another, calls that off."""
+        taken = self._unwanted and self._unwanted ^ self._named
+        return {old for old, new in self._successors.items() if new in taken} - self._unwanted
 
-    def find_reversals(self, outcome):
-        """Yield what a command that the operator has not chosen does against a removal."""
-        cluster = self._cluster
-        # Advice may offer to add a removed node that is still declared, but only by its name.
-        barred = self._leaving | self._removed.difference(outcome.names)
-        # Deleting the entry of the new node calls a replacement off.
-        declared = cluster.pillar["nodes"]
-        barred -= {old for old, new in self._successors.items() if new and new not in declared}
+    def _read_host(self, name):
+        entry = self._cluster.pillar["nodes"].get(name)
+        return entry and (entry.get("address"), (entry.get("ssh") or {}).get("host_key"))
+
+    def find_reversals(self, outcome, leaving):
+        """Yield what a command has done for ``leaving`` nodes, or removed ones that it did not name."""
+        barred = leaving | self._list_barred().difference(outcome.names)
         for event in outcome.own_events:
-            node = cluster.kube.nodes_by_name.get(event.node, {"spec": {}})
-            is_uncordon = event.kind == "cordon changed" and outcome.function != "remove_node"
+            node = self._cluster.kube.nodes_by_name.get(event.node, {"spec": {}})
+            is_uncordon = event.kind == "cordon changed" and event.node not in self._unwanted
             is_uncordon = is_uncordon and "status" in node and not node["spec"].get("unschedulable")
-            if event.node in barred and (event.kind in JOINING or is_uncordon):
+            is_by_operator = outcome.fault and outcome.fault.kind == world.UNCORDON
+            if event.node in barred and (
+                event.kind in JOINING or (is_uncordon and not is_by_operator)
+            ):
                 yield f"{event}, although it was to be removed"
 
     def list_wanted(self):
-        """Return the nodes that work where they are declared, and are not to be removed."""
+        return self._list_working() - self.possibly_left_out
+
+    def _list_working(self):
+        """Return the nodes that work where they are declared."""
         cluster = self._cluster
         return {
             name
             for name, entry in cluster.pillar["nodes"].items()
             if (machine := cluster.minions.find(name)) and machine.address == entry["address"]
             if machine.runs(KUBELET) and name in cluster.kube.nodes_by_name
-        } - self._unwanted
+        }
 
-    def find_escalations(self, outcome):
+    def find_escalations(self, outcome, successors):
         """Yield the working nodes that a removal takes, although they were only to be replaced."""
-        if outcome.function != "remove_node":
-            return
-        for event in outcome.own_events:
-            is_replaced = event.node in self._unwanted and self._successors.get(event.node)
-            is_missing = is_replaced not in self._cluster.kube.nodes_by_name
-            if event.kind == "wiped" and is_replaced and is_missing:
+        for event in outcome.own_events if outcome.function == "remove_node" else ():
+            new = successors.get(event.node)
+            if event.kind == "wiped" and new and new not in self._cluster.kube.nodes_by_name:
                 yield f"{event}, although nothing has taken its place"
+
+    def list_successors(self):
+        return {old: new for old, new in self._successors.items() if old in self.possibly_leaving}
 
     def find_losses(self, outcome, wanted):
         """Yield what a command has destroyed of the ``wanted`` nodes, unless it rebuilt them."""
-        lost = wanted - self.list_wanted()
-        yield from (str(each) for each in select_destructive(outcome.events) if each.node in lost)
+        lost = wanted - self._list_working()
+        yield from (
+            str(each) for each in outcome.events if each.kind in DESTRUCTIVE and each.node in lost
+        )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+from metalk8s_expand.runs.journal.reader import read_journal
 from tests.simulation import (
     advice,
     goals,
@@ -266,9 +267,36 @@ def keeps_the_cordons_of_the_operator(cluster, outcome):
             yield f"{name} is no longer cordoned"
 
 
-def lets_no_request_undo_a_removal(cluster, outcome):
-    if outcome.function == "work":
-        yield from cluster.intentions.find_reversals(outcome)
+def leaves_removed_nodes_alone(cluster, outcome, leaving):
+    """``leaving`` has the nodes whose removal stood before the command."""
+    named = {*outcome.names, outcome.new_name}
+    if outcome.function != "replace_node" or outcome.new_name not in leaving:
+        yield from cluster.intentions.find_reversals(outcome, leaving - named)
+
+
+def lets_a_request_only_add_nodes(cluster, outcome):
+    for event in outcome.own_events if outcome.function == "work" else ():
+        if event.node in cluster.intentions.in_service and not advice.UPKEEP.search(event.kind):
+            yield str(event)
+
+
+def forgets_a_closed_request(cluster, outcome):
+    """Once a removal is called off or finished, no command acts on it, and no run keeps it."""
+    intentions = cluster.intentions
+    claims = {
+        **dict.fromkeys(("removal-unfinished", "node-leaving"), intentions.possibly_leaving),
+        "node-removed": intentions.possibly_removed,
+    }
+    for message in outcome.messages:
+        if message["node"] not in claims.get(message["code"], [message["node"]]):
+            yield f"{message['node']}: {message['message']}"
+    is_recorded = outcome.is_run and outcome.report and outcome.function != "prepare"
+    if is_recorded and outcome.exit_code == 0 and not outcome.fault and cluster.is_api_up:
+        journal = read_journal(cluster.kube)
+        kept = journal.removals.keys() - intentions.possibly_leaving
+        marked = {*journal.departed, *filter(journal.is_dismantled, journal.unfinished)}
+        kept |= marked - intentions.possibly_removed
+        yield from (f"the journal still has a removal of {name}" for name in sorted(kept))
 
 
 def leaves_its_result_as_the_latest(cluster, outcome):
@@ -298,7 +326,8 @@ AFTER_EVERY_COMMAND = (
     keeps_a_replica_of_the_dns,
     keeps_workloads_off_unverified_nodes,
     keeps_the_cordons_of_the_operator,
-    lets_no_request_undo_a_removal,
+    lets_a_request_only_add_nodes,
+    forgets_a_closed_request,
     releases_the_volumes_of_removed_nodes,
     changes_nothing_unless_it_runs,
     explains_its_exit_code,

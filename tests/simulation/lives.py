@@ -9,8 +9,9 @@ import hypothesis
 from hypothesis import stateful
 from hypothesis import strategies as st
 
+from metalk8s_expand.cluster.nodes.cordon import awaits_pod_test
 from tests.simulation import faults, situations, world
-from tests.simulation.cluster import METALK8S, PROFILES, SIGNS, STANDALONE
+from tests.simulation.cluster import LOGIN_REJECTED, METALK8S, PROFILES, SIGNS, STANDALONE
 from tests.simulation.machines import KUBE_PROXY, KUBELET, MINION, Machine
 from tests.simulation.outcomes import RUNS
 from tests.simulation.replica_sets import DNS, FAULTS
@@ -20,6 +21,7 @@ NAMES = ("w-1", "cp-1", "cp-2", "cp-3", "w-2", "infra-1", "cp-4")
 FIRST_NODES = (("cp-1", "cp-2", "w-1"), ("w-1",))
 COMMANDS = (
     "expand",
+    "expand {0}",
     "add_node {0}",
     "remove_node {0}",
     "remove_node {0},{1}",
@@ -38,6 +40,7 @@ COMMANDS = (
 REMOVALS = ("remove_node {0} force=True", "remove_node {0}", "replace_node {0} force=True")
 COMMANDS_WITH_A_COPY = ("expand", "expand {0} redeploy=True", "register {0}", "prepare", "health")
 OTHER_PROFILES = ("worker", "control-plane-worker", "tainted-worker")
+WAYS_BACK = ("uncordon", "expand", "remove the successor")
 PROGRAMS = (MINION, KUBELET, KUBE_PROXY)
 ACCIDENTS = ("power", "kubectl", *PROGRAMS, "sshd", "Pod network", "reinstall", "reimage")
 # Picks one of whatever exists at that moment.
@@ -94,7 +97,9 @@ class Life(stateful.RuleBasedStateMachine):
             entry = {**self.declared[name], "profile": profile, "roles": None, "taints": None}
             self._edit(name, entry)
 
-    @stateful.rule(choice=choices, action=st.sampled_from(["cordon", "budget", "untaint"]))
+    @stateful.rule(
+        choice=choices, action=st.sampled_from(["cordon", "uncordon", "budget", "untaint"])
+    )
     def use_kubectl(self, choice, action):
         cluster = self.cluster
         name = pick(self._list_deployed_names(), choice)
@@ -103,6 +108,9 @@ class Life(stateful.RuleBasedStateMachine):
         self._tell(f"kubectl: {action} {name}")
         if action == "cordon":
             cluster.cordon(name)
+        elif action == "uncordon":
+            if cluster.intentions.is_settled(name):
+                cluster.uncordon(name)
         elif action == "budget":
             cluster.workloads.protect(name)
         else:
@@ -134,7 +142,7 @@ class Life(stateful.RuleBasedStateMachine):
         choice=choices,
         signs=st.sets(st.sampled_from(SIGNS), min_size=1, max_size=2),
         template=st.sampled_from(REMOVALS),
-        misdirection=st.sampled_from(["", "", "twin", "address", "host key"]),
+        misdirection=st.sampled_from(["", "", "twin", "address", "host key", "login", "proxy"]),
         mishap=mishaps,
     )
     def remove_broken_host(self, choice, signs, template, misdirection, mishap):
@@ -151,6 +159,10 @@ class Life(stateful.RuleBasedStateMachine):
             cluster.misdirect_ssh(machine)
         elif misdirection == "address":
             self._edit(name, {**self.declared[name], "address": self._find_blank_address()})
+        elif misdirection == "login":
+            machine.ssh_failure = LOGIN_REJECTED
+        elif misdirection == "proxy":
+            machine.stopped.add(KUBE_PROXY)
         elif misdirection:
             machine.ssh_failure = "host-key-changed"
         self.operator.wait_until_idle()
@@ -158,6 +170,32 @@ class Life(stateful.RuleBasedStateMachine):
             self._run(template.format(name), mishap)
         self._tell("the network is repaired")
         cluster.repair()
+
+    @stateful.rule(choice=choices, replaces=st.booleans(), way=st.sampled_from(WAYS_BACK))
+    def call_off_removal(self, choice, replaces, way):
+        """A budget blocks a drain, and the operator keeps the node."""
+        cluster = self.cluster
+        name = pick(self._list_deployed_names(), choice)
+        new = (
+            pick(self._list_unused_names(), choice) if replaces and name in self.declared else None
+        )
+        if not name or cluster.master.running_jobs:
+            return
+        self._tell(f"kubectl: budget {name}")
+        cluster.workloads.protect(name)
+        command = f"remove_node {name}"
+        if new:
+            self._edit(new, {**self.declared[name], "address": self._find_blank_address()})
+            command = f"replace_node {name} new={new}"
+        self._run(f"{command} drain_timeout_s=20", mishap=0)
+        if name not in cluster.intentions.list_leaving() - cluster.intentions.possibly_removed:
+            return
+        if way == "uncordon" and not awaits_pod_test(cluster.node(name)):
+            self.operator.call_off(name)
+        elif way == "expand" and name in self.declared:
+            self._run(f"expand {name}", mishap=0)
+        elif new:
+            self._run(f"remove_node {new}", mishap=0)
 
     @stateful.rule(template=st.sampled_from(COMMANDS), choice=choices, mishap=mishaps)
     def run_command(self, template, choice, mishap):
@@ -208,7 +246,11 @@ class Life(stateful.RuleBasedStateMachine):
             if host_key := self.cluster.machines[entry["address"]].host_key:
                 entry["ssh"] = {**entry.get("ssh", {}), "host_key": host_key}
         if self.declared:
-            self.operator.reach("expand")
+            command = "expand"
+            if not self.cluster.intentions.possibly_left_out.isdisjoint(self.declared):
+                self.operator.run(command)
+                command = f"expand {','.join(self.declared)}"
+            self.operator.reach(command)
             self.operator.check_cluster()
 
     def teardown(self):

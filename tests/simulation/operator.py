@@ -76,6 +76,7 @@ class Operator:
         start = len(cluster.events)
         running = cluster.workloads.list_visibly_running() if "force" in command else []
         accessible = cluster.ssh.list_accessible()
+        leaving = cluster.intentions.list_leaving()
         cluster.replica_sets.evicted.clear()
         cluster.replica_sets.released.clear()
         result = cluster.run(command, process)
@@ -96,6 +97,8 @@ class Operator:
         CALLS[outcome.function] += 1
         self.story += _describe(outcome, process.hit)
 
+        self._check(invariants.leaves_removed_nodes_alone, outcome, leaving)
+        cluster.intentions.note_outcome(outcome)
         for invariant in invariants.AFTER_EVERY_COMMAND:
             self._check(invariant, outcome)
         self._check(invariants.refuses_force_for_running_hosts, outcome, running)
@@ -136,6 +139,21 @@ class Operator:
             stale = [each for each in removals if set(list_names(each)) & set(outcome.names)]
             trial.require("lets_the_operator_keep_a_node", stale)
 
+    def call_off(self, name):
+        """Lift the cordon of a removal, and then do what has revived one before."""
+        self.story.append(f"kubectl uncordon {name}")
+        self.cluster.uncordon(name)
+        others = [each for each in self.cluster.pillar["nodes"] if each != name]
+        revivals = [("cordon", "health"), ("delete_node", "health"), (None, "expand")]
+        revivals += [(None, f"expand {other}") for other in others[:1]]
+        for change, command in revivals:
+            trial = self.copy("trial")
+            trial._is_trying_advice = True
+            if change:
+                trial.story.append(f"kubectl: {change} {name}")
+                getattr(trial.cluster, change)(name)
+            trial.execute(command)
+
     def try_advice_on_return(self):
         """Do what the last forced removal said to do if its host starts again."""
         self._try_advice(self._advice_on_return)
@@ -147,11 +165,16 @@ class Operator:
             trial._is_trying_advice = True
             intentions = trial.cluster.intentions
             wanted = intentions.list_wanted()
+            leaving, successors = intentions.list_leaving(), intentions.list_successors()
             outcomes = []
             for command in line.split(" && "):
                 outcomes.append(trial.execute(command))
-                trial.require("gives_harmless_advice", intentions.find_reversals(outcomes[-1]))
-                trial.require("gives_harmless_advice", intentions.find_escalations(outcomes[-1]))
+                trial.require(
+                    "gives_harmless_advice", intentions.find_reversals(outcomes[-1], leaving)
+                )
+                trial.require(
+                    "gives_harmless_advice", intentions.find_escalations(outcomes[-1], successors)
+                )
                 if outcomes[-1].exit_code:
                     break
             for outcome in outcomes:
@@ -309,6 +332,10 @@ class Operator:
                 # A run that has started may have done part of the work.
                 repeats = outcome.report and tried[outcome.command] == 1
                 options = [] if repeats else list(filter(self.may_follow, outcome.advice))
+                if not options and tried[outcome.command] > 1:
+                    # An error may only offer the preview of a command that is drastic.
+                    lines = [line.replace(" dry_run=True", "") for line in outcome.error_advice]
+                    options = [line for line in lines if self.may_follow(line) and not tried[line]]
                 leaving = outcome.names if outcome.function in REMOVALS else []
                 options = [line for line in options if not advice.is_way_back(line, leaving)]
                 choice = min(options, key=lambda line: tried[line.split(" && ")[0]], default="")

@@ -111,6 +111,23 @@ class Outcome:
             remarks += [{**error, "message": error["hint"] or ""} for error in self.errors]
         return remarks
 
+    @cached_property
+    def messages(self):
+        """Everything that it says with a code."""
+        keys = {"note_details", "warning_details", "problem_details"}
+        skipped = (
+            self.result["skipped"]
+            if self.function == "work" and "queue" in (self.result or {})
+            else ()
+        )
+        return [*_collect_lists(self.result or {}, keys), *skipped]
+
+    @property
+    def left_out(self):
+        """The nodes that it has skipped because of a removal."""
+        codes = ("node-removed", "node-leaving")
+        return {each["node"] for each in self.messages if each["code"] in codes}
+
     def did_blindly(self, kind):
         return any(self.events[index].kind == kind for index in self.blind_spot)
 

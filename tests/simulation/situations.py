@@ -9,8 +9,8 @@ from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from tests.fakes.nodes import write_labels
 from tests.fakes.pods import EMPTY
 from tests.simulation import unknowns
-from tests.simulation.cluster import LONG_PAUSE_S, METALK8S, SPARE_ADDRESS, Cluster
-from tests.simulation.machines import API_SERVER, KUBELET, MINION
+from tests.simulation.cluster import LOGIN_REJECTED, LONG_PAUSE_S, METALK8S, SPARE_ADDRESS, Cluster
+from tests.simulation.machines import API_SERVER, KUBE_PROXY, KUBELET, MINION
 from tests.simulation.operator import Operator
 from tests.simulation.replica_sets import DNS
 from tests.simulation.workloads import name_pod
@@ -103,7 +103,7 @@ _add_situations(
 def add_second_master(cluster):
     assert cluster.remove("cp-1,cp-2")["ok"]
     del cluster.pillar["nodes"]["cp-2"]
-    return "expand"
+    return "expand cp-1,w-1"
 
 
 @situation
@@ -240,6 +240,22 @@ _add_situations(
 )
 
 
+@situation
+def force_out_worker_that_only_refuses_connections(cluster):
+    machine = cluster.machine("w-1")
+    cluster.hide(machine, but=["ports"])
+    machine.stopped.add(KUBE_PROXY)
+    return "remove_node w-1 force=True"
+
+
+@situation
+def force_out_worker_that_only_rejects_the_login(cluster):
+    machine = cluster.machine("w-1")
+    cluster.hide(machine, but=[])
+    machine.ssh_failure = LOGIN_REJECTED
+    return "remove_node w-1 force=True"
+
+
 def _force_out_recovering_worker(cluster, program):
     machine = cluster.machine("w-1")
     cluster.hide(machine, but=[])
@@ -290,6 +306,16 @@ def remove_worker_that_is_uncordoned_after_its_drain(cluster):
 
 def _is_drained(cluster, name):
     return name in cluster.kube.nodes_by_name and not cluster.storage.list_attached(name)
+
+
+@situation
+def remove_master_that_is_uncordoned_without_its_member(cluster):
+    cluster.when(partial(_has_no_member, cluster, "cp-1"), partial(cluster.uncordon, "cp-1"))
+    return "remove_node cp-1"
+
+
+def _has_no_member(cluster, name):
+    return name in cluster.kube.nodes_by_name and not cluster.etcd.find(cluster.addresses[name])
 
 
 @situation

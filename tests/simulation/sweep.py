@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_us
 from metalk8s_expand.runs.journal.reader import read_journal
 from tests.simulation import advice, faults, situations, world
 from tests.simulation.cluster import METALK8S, parse_command
@@ -39,6 +40,12 @@ class Sweep:
             if operator.follow_advice(self._undisturbed, is_repaired=True)[-1].exit_code:
                 operator.reach(command)
         operator.check_cluster()
+        if self._undisturbed.function in REMOVALS:
+            trial = operator.copy("later")
+            for name in trial.cluster.pillar["nodes"]:
+                trial.cluster.call("request", name)
+            trial.execute("work")
+            trial.execute("expand")
         if "redeploy" not in command:
             operator.require("is_idempotent", map(str, operator.run(command).events))
 
@@ -74,6 +81,7 @@ class Sweep:
         return {
             **dict.fromkeys(world.CHANGES, locate(leaving)),
             **dict.fromkeys((world.CORDON, world.UNCORDON), locate({*changed, *outcome.names})),
+            world.NEW_NODE_FAILS: locate([outcome.new_name]),
             world.HOST_DIES: locate(changed | peers),
             world.API_SERVER_STOPS: everywhere,
             world.HOST_RETURNS: everywhere,
@@ -102,8 +110,7 @@ class Sweep:
             cluster.machines[fault.target].boot()
         # Advice and requests must respect whatever the fault has left unfinished.
         if outcome.exit_code != 0 and outcome.function in REMOVALS:
-            health = operator.execute("health")
-            operator.require("remembers_the_request", _find_omissions(cluster, outcome, health))
+            _check_unfinished_removal(operator, outcome)
         if fault.kind == faults.REQUESTS_ARRIVE:
             operator.copy().execute("work")
         cluster.repair()
@@ -149,26 +156,33 @@ def _approve(operator, preview):
     return commands[-1]
 
 
+def _check_unfinished_removal(operator, outcome):
+    cluster = operator.cluster
+    health = operator.execute("health")
+    operator.require("remembers_the_request", _find_omissions(cluster, outcome, health))
+    if held := _list_held(cluster, outcome):
+        operator.copy().call_off(held[0])
+
+
+def _list_held(cluster, outcome):
+    """Return the nodes of a removal that have its cordon, and are still intact."""
+    nodes = cluster.kube.nodes_by_name if cluster.is_api_up else {}
+    intact = [name for name in outcome.names if name not in cluster.intentions.possibly_removed]
+    return [name for name in intact if is_cordoned_by_us(nodes.get(name, {}))]
+
+
 def _find_omissions(cluster, outcome, health):
-    """``health`` must lead back to a removal or replacement that has changed the cluster."""
-    changed = {event.node for event in outcome.own_events}
-    # Uncordoning a node calls its removal off.
+    """``health`` must lead back to a removal or replacement that has cordoned or changed its node."""
     if outcome.fault.kind in world.CHANGES or not cluster.is_api_up:
         return
-    for name in outcome.names:
-        has_begun = name in changed or outcome.new_name in changed
+    changed = {event.node for event in outcome.own_events}
+    dismantled = {event.node for event in select_destructive(outcome.own_events)}
+    for name in changed.intersection([*_list_held(cluster, outcome), *dismantled]):
         is_left = (
             name in cluster.kube.nodes_by_name and Event("node deleted", name) not in outcome.events
         )
-        is_open = has_begun and is_left and not _is_uncordoned_by_another(cluster, outcome, name)
-        if is_open and f"{outcome.function} {name}" not in " ".join(health.advice):
+        if is_left and f"{outcome.function} {name}" not in " ".join(health.advice):
             yield f"health does not suggest {outcome.function} {name}"
-
-
-def _is_uncordoned_by_another(cluster, outcome, name):
-    """Return whether someone else has uncordoned the node since the command cordoned it."""
-    has_cordoned = outcome.own_events.count(Event("cordon changed", name)) == 1
-    return has_cordoned and not cluster.node(name)["spec"].get("unschedulable")
 
 
 def _summarize(cluster, outcome):

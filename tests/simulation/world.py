@@ -27,6 +27,8 @@ POD_ARRIVES = "protected Pod arrives"
 NODE_RECREATED = "Node is created again"
 MEMBER_RETURNS = "member is added again"
 KEY_RETURNS = "minion presents its key again"
+# Just after the old node was wiped, when nothing but the last check looks at the new one.
+NEW_NODE_FAILS = "kubelet of the new node stops"
 LEADER_CHANGES = "member becomes the leader"
 UPGRADE_STARTS = "upgrade starts"
 LOCK_LOST = "lock is lost"
@@ -84,6 +86,8 @@ def end(cluster, outcome):
         cluster.master.other_runners.remove(UPGRADE)
     elif kind == API_SERVER_STOPS:
         machine.stopped.discard(API_SERVER)
+    elif kind == NEW_NODE_FAILS:
+        cluster.start(machine.name, KUBELET)
     elif kind == POD_ARRIVES:
         cluster.workloads.remove_protected_pods()
     elif kind == MEMBER_RETURNS and outcome.did_blindly("wiped"):
@@ -159,6 +163,11 @@ def _has_just_left(cluster, machine):
     return cluster.addresses.get(cluster.events[-1].node) == machine.address
 
 
+def _has_taken_over(cluster, machine):
+    is_new = machine.name == cluster.process.keywords.get("new") and machine.runs(KUBELET)
+    return is_new and [event.kind for event in cluster.events[-1:]] == ["wiped"]
+
+
 def _present_key(cluster, machine):
     cluster.keys.known[cluster.events[-1].node] = (PENDING, machine.minion_key)
 
@@ -202,6 +211,9 @@ CHANGES = {
         _has_lost_member, lambda cluster, machine: cluster.etcd.readmit(machine), r"^etcd .* list"
     ),
     KEY_RETURNS: Change(_has_just_left, _present_key, "^DELETE"),
+    NEW_NODE_FAILS: Change(
+        _has_taken_over, lambda cluster, machine: cluster.stop_kubelet(machine.name), "^DELETE"
+    ),
     LEADER_CHANGES: Change(_can_lead, _elect, r"^etcd {address} status"),
 }
 KINDS = (*CHANGES, UPGRADE_STARTS, LOCK_LOST)
