@@ -106,6 +106,8 @@ def test_guide_leads_to_a_healthy_cluster_without_the_removed_node() -> None:
     with book.open_guide("restore-bootstrap.md") as guide:
         guide.follow(until="metalk8s-expand health")
         assert read_kubeconfig_path() != RESTRICTED
+        plan = run_successfully("plan")
+        assert [node["node"] for node in plan["workers"]] == [KEPT, PREPARED]
         write_declaration(AT_LOSS)
         code, result, _ = runner("preflight", PREPARED)
         assert code != 0

@@ -12,6 +12,7 @@ import time
 from contextlib import contextmanager
 
 import pytest
+import yaml
 
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from metalk8s_expand.platform.kubernetes.metadata import parse_timestamp
@@ -20,6 +21,7 @@ from tests.advice import extract_command
 from tests.lab import disruption, faults, master_faults
 from tests.lab.clusters import runs_on
 from tests.lab.hosts import (
+    PILLAR,
     get,
     inside,
     is_true,
@@ -165,6 +167,28 @@ def deploy_through_api(name: str, saltenv: str) -> str:
 def is_marked(name: str) -> bool:
     """Return whether MetalK8s counts the deployment of a node as unfinished."""
     return IN_PROGRESS in get("node", name)["metadata"]["annotations"]
+
+
+def assert_stays_out(name: str) -> None:
+    """Neither a plain ``expand`` nor the request of an event adds a removed, declared node."""
+    nodes = names(get("nodes"))
+    before = on("bootstrap", "cat", PILLAR).stdout
+    pillar = yaml.safe_load(before)
+    entries = pillar["metalk8s_expand"]["nodes"]
+    # The other hosts have to stay blank.
+    pillar["metalk8s_expand"]["nodes"] = {
+        each: entry for each, entry in entries.items() if each in (name, *nodes)
+    }
+    on("bootstrap", "tee", PILLAR, stdin=json.dumps(pillar, indent=1))
+    try:
+        notes = run_successfully("expand")["note_details"]
+        run_successfully("request", name)
+        skipped = run_successfully("work")["skipped"]
+    finally:
+        on("bootstrap", "tee", PILLAR, stdin=before)
+    for messages in (notes, skipped):
+        assert [each["node"] for each in messages if each["code"] == "node-removed"] == [name]
+    assert names(get("nodes")) == nodes
 
 
 def assert_steps_are_reported(report, steps) -> None:
@@ -416,6 +440,7 @@ def test_control_plane_node_is_removed() -> None:
     assert_host_is_reset("cp-1")
     disruption.assert_unnoticed(observed)
     assert read_ingress_addresses() == ["10.200.0.10"]
+    assert_stays_out("cp-1")
 
 
 @runs_on(*BOTH_VERSIONS)

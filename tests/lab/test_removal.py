@@ -261,11 +261,11 @@ def test_node_created_with_kubectl_is_declared_and_deployed_unchanged() -> None:
         on("bootstrap", "tee", PILLAR, stdin="metalk8s_expand: {nodes: {}}\n")
         text = on("bootstrap", "salt-run", "metalk8s_expand.declare").stdout
         on("bootstrap", "tee", PILLAR, stdin=text)
-        [node_plan] = runner("plan")[1]["workers"]
+        [node_plan] = runner("plan", "worker-1")[1]["workers"]
         steps = [step["name"] for step in node_plan["steps"]]
         assert (node_plan["node"], node_plan["changes"]) == ("worker-1", [])
         assert steps == ["check_ssh", "preflight", "prepare", "deploy", "verify"]
-        succeeded("expand")
+        succeeded("expand", "worker-1")
         assert get("node", "worker-1")["metadata"]["labels"]["example.com/disk"] == "010"
     finally:
         on("bootstrap", "tee", PILLAR, stdin=before)

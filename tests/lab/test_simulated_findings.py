@@ -92,4 +92,4 @@ def test_failed_removal_of_two_masters_withdraws_one_and_restores_it(imitation):
     assert_control_plane(imitation, {name: name for name in MASTERS})
     for name in MASTERS:
         on(name, "umount", API_SERVER_MANIFEST)
-    run_successfully("expand")
+    run_successfully("expand", ",".join(MASTERS))
