@@ -332,6 +332,9 @@ MEANINGS = {
     "minion-restart-failed": "The minion could not be restarted over SSH.",
     "minion-unresponsive": "The node's minion does not respond.",
     "minion-upgrade-unfinished": "MetalK8s is still upgrading or restarting the host's minion.",
+    "minion-without-node": (
+        "The master accepts a minion that has no Node, and is not about to get one."
+    ),
     "monitoring-volumes": (
         "Create Volumes on the new infra nodes, because the monitoring Pods stay Pending without"
         " them."
@@ -348,6 +351,7 @@ MEANINGS = {
     "no-matching-node": "The names, globs or profiles select no node.",
     "no-terminal": "`confirm=True` has no terminal to ask on.",
     "node-already-declared": "The arguments describe a node that the pillar already declares.",
+    "node-already-deployed": "A request was dropped, because an event only adds a new node.",
     "node-busy": "A job of an interrupted run is still running on the node.",
     "node-change-blocked": (
         "The Node was not updated because the declared change is not allowed in place."
@@ -361,6 +365,9 @@ MEANINGS = {
     "node-is-alive": (
         "The removal is refused or stopped because the node shows a sign of life, although its"
         " host is unreachable or said to be off."
+    ),
+    "node-leaving": (
+        "The node's removal or replacement has begun, so only its exact name selects it."
     ),
     "node-list-outdated": (
         "The ingress Service or node-problem-detector's peer list still has a removed node."
@@ -382,14 +389,15 @@ MEANINGS = {
     "node-rejects-pods": (
         "A condition such as `DiskPressure`, or the out-of-service taint, keeps Pods off the Node."
     ),
+    "node-removed": (
+        "The node was removed, so it is skipped until it is named, or gets another host."
+    ),
     "node-roles-unknown": (
         "A minion's pillar cannot be compiled because the API is unavailable and the declaration"
         " has errors."
     ),
     "node-skipped": "The run skipped the node. The message has the reason.",
-    "node-still-declared": (
-        "The replaced node is still declared, so the next `expand` would add it again."
-    ),
+    "node-still-declared": "The removed or replaced node is still declared. It stays out.",
     "node-terminating": "The Node has been deleted, but a finalizer keeps it in the API.",
     "node-unchanged": "The node already matches its declaration.",
     "node-unhealthy": "The node did not become healthy in time. The problems say what is wrong.",
@@ -530,6 +538,9 @@ MEANINGS = {
     ),
     "registry-copy-lost": (
         "The node serves a copy of the registry, which is lost when it is removed or replaced."
+    ),
+    "removal-called-off": (
+        "The Node was uncordoned before anything was destroyed, so the removal has ended."
     ),
     "removal-undone": (
         "The run cancels the node's unfinished removal or replacement, and keeps it in the cluster."

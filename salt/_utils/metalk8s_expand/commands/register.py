@@ -75,11 +75,10 @@ def register(
     blocker = blocker or find_unwiped_hosts(read_journal(kube), [node]).get(name)
     if not blocker and not node.is_etcd:
         blocker = find_unlabeled_member(node, node_obj, ctx.cluster.list_members() or ())
-    if (
-        not blocker
-        and node.is_master
-        and prepared_hosts.read(ctx.cluster, observation.nodes, [name])
-    ):
+    if not blocker:
+        node_registration.ensure_only_host(ctx.cluster, node, node_obj)
+    is_master = node.is_master and not blocker
+    if is_master and prepared_hosts.read(ctx.cluster, observation.nodes, [name]):
         message = Hint(
             "with a Node, this prepared host would get the secrets of an API server, and other"
             " nodes might list it as one; deploy it instead: ",
@@ -88,7 +87,6 @@ def register(
         blocker = label_with_node("prepared-master-registered", name, message)
     if blocker:
         raise build_rejection(build_command("plan", name), ConflictError, name, [blocker])
-    node_registration.ensure_only_host(ctx.cluster, node, node_obj)
     is_proxy_stale = node_registration.may_have_stale_proxy(ctx.cluster, name, node_obj)
     changes = node_registration.register(kube, node, test=dry_run, is_proxy_stale=is_proxy_stale)
     result: Result = {"node": name, "changes": changes}

@@ -441,7 +441,8 @@ class _Evictor:
         terminating = [pod for pod in self._get_pending_pods() if is_terminating(pod)]
         if not terminating:
             return
-        if self._kubelet.is_dead():
+        # The Lease is deleted with the Node, so without that it says nothing about the kubelet.
+        if self._kubelet.is_dead() and self._kube.node(self._drain.node):
             log.debug("the kubelet is dead: no longer waiting for %d Pods", len(terminating))
             self.abandoned.update(get_pod_identity(pod) for pod in terminating)
             return

@@ -173,7 +173,9 @@ class TestSavedPlan:
         assert ExpandRequest.parse("w-1").with_saved_plan(None) == ExpandRequest.parse("w-1")
 
     def test_saved_data_holds_names_and_max_parallel(self) -> None:
-        kept = ExpandRequest.parse("w-*", arguments={"max_parallel": 3}).to_saved(DECLARED)
+        kept = ExpandRequest.parse("w-*", arguments={"max_parallel": 3}).to_saved(
+            DECLARED, DECLARED.nodes
+        )
         assert kept == {
             "asked": ("w-1", "w-2"),
             "max_parallel": 3,

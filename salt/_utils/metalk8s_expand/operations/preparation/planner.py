@@ -12,6 +12,7 @@ from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.deployments.interface.traits import Adjustments
 from metalk8s_expand.operations.expansion.planning import planner
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
+from metalk8s_expand.operations.expansion.planning.preview import select_nodes
 from metalk8s_expand.operations.expansion.planning.schema import WaveData
 from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.queue.diagnosis import predict_early_joins
@@ -65,7 +66,8 @@ def compute_plan(
     request: ExpandRequest,
     clock: Clock,
 ) -> PreparationPlan:
-    selected = [node.name for node in settings.select_nodes(request.selection.resolve(settings))]
+    names, skipped = select_nodes(cluster, snapshot, settings, request)
+    selected = [node.name for node in settings.select_nodes(names)]
     deployed = {name for name, obj in snapshot.nodes.items() if health.is_deployed(obj)}
     new = [name for name in selected if name not in deployed]
     node_plans = planner.compute_plan(cluster, snapshot, settings, new, clock).nodes if new else ()
@@ -88,7 +90,7 @@ def compute_plan(
         plan,
         max_parallel=limited.max_parallel,
         requested_parallel=limited.requested_parallel,
-        warnings=tuple(warnings),
+        warnings=(*skipped.values(), *warnings),
     )
 
 

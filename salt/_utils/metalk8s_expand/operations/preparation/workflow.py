@@ -53,7 +53,7 @@ def prepare_hosts(
     usable = planner.reject_former_nodes(usable, expansion.former_nodes)
     changing = workflow.select_nodes_to_change(expansion, usable)
     if changing.nodes:
-        approvals.begin(run, settings, plan, options.plan, request.to_saved(settings))
+        approvals.begin(run, settings, plan, options.plan, request.to_saved(settings, plan.names))
         _prepare_all(expansion, changing)
         with expansion.require("the final check of the hosts", is_check=True):
             _fail_lost_hosts(expansion, sorted(expansion.prepared.union(plan.prepared)))

@@ -207,7 +207,7 @@ class TestExpand:
         nodes = {**WITHOUT_SSH["nodes"], "w-2": {**PILLAR["nodes"]["w-2"], "version": "9"}}
         pillar = {**PILLAR, "nodes": nodes}
         plan = make_runner(node("i-1"), pillar=pillar).plan()
-        assert (plan["refusal"], plan["retcode"]) == (None, 0)
+        assert (plan["refusal"], plan["retcode"]) == (None, 5)
         assert {item["node"]: bool(item["refused"]) for item in plan["workers"]} == {
             "w-1": False, "w-2": True,
         }  # fmt: skip

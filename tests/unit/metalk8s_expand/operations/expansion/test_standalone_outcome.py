@@ -65,7 +65,7 @@ def inject(nodes, pillar, name, fault):
 @given(
     failed=st.sampled_from([None, *NODES]),
     faults=st.lists(st.tuples(st.sampled_from([*NODES]), st.sampled_from(FAULTS)), max_size=4),
-    selected=st.sampled_from([None, *NODES]),
+    selected=st.sampled_from(["*", *NODES]),
 )
 def test_run_changes_only_what_its_plan_lists(tmp_path_factory, failed, faults, selected):
     with ExitStack() as patches:

@@ -17,7 +17,10 @@ def reported(name: str, *steps: tuple[str, bool], error: Any = None) -> dict[str
 
 def state(answer: Any) -> tuple[Any, Any, str]:
     result = build_state_result("n", answer)
-    assert (result["name"], set(result)) == ("n", {"name", "result", "changes", "comment"})
+    assert (result["name"], set(result) - {"error"}) == (
+        "n",
+        {"name", "result", "changes", "comment"},
+    )
     return result["result"], result["changes"], result["comment"]
 
 
