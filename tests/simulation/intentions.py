@@ -56,7 +56,7 @@ class Intentions:
         self.possibly_leaving &= held | self.possibly_removed
         self._leaving &= held | self._removed.keys()
         self._unwanted, self._named = set(), set()
-        if keywords.get("dry_run"):
+        if keywords.get("dry_run") or function == "report":
             return
         names = arguments[0] if arguments else keywords.get("nodes", keywords.get("node"))
         names = names.split(",") if isinstance(names, str) else list(map(str, names or ()))

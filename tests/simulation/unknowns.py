@@ -105,7 +105,7 @@ def add_second_master_with_an_unfamiliar_state(cluster):
     assert cluster.remove("cp-1,cp-2")["ok"]
     del cluster.pillar["nodes"]["cp-2"]
     cluster.master.edit_sls("metalk8s.orchestrate.register_etcd", "member_present", "voter_present")
-    return "expand"
+    return "expand cp-1"
 
 
 SITUATIONS = {

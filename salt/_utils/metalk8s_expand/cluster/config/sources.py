@@ -156,7 +156,8 @@ def reject_ambiguous_label(opts: Mapping[str, Any], label: object) -> None:
     declared, _, _ = read_valid_declaration(opts)
     text = ",".join(map(str, label)) if isinstance(label, list) else str(label)
     words = split_names("name", text.lower(), "a label", [])
-    matches = [match_names([word], [*declared.nodes, *declared.profiles]) for word in words or ()]
+    names = {*declared.nodes, *filter(None, (node.profile for node in declared.nodes.values()))}
+    matches = [match_names([word], names) for word in words or ()]
     # A list with a typo is still a list, but a sentence may well mention a name.
     is_list = len(matches) == text.count(",") + 1
     if words and (any if is_list else all)(matches):

@@ -46,7 +46,7 @@ _QUOTE = r"\\*[\"']"
 _NAME_END = rf"(?:{_QUOTE})?\s*"
 # A quoted value ends at its closing quote or at the end of the line.
 _QUOTED = (
-    r"[bu]?(?:\"(?:[^\"\\]|\\.)*(?:\"|\\?$)|'(?:[^'\\]|\\.|'')*(?:'|\\?$)"
+    r"[ub]?(?:\"(?:[^\"\\]|\\.)*(?:\"|\\?$)|'(?:[^'\\]|\\.|'')*(?:'|\\?$)"
     r"|(?P<quote>\\+[\"']).*?(?:(?<!\\)(?P=quote)|$))"
 )
 # A placeholder, a switch, the path of a file, the rest of a taint, or what is wrong with a key.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import shlex
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
@@ -16,9 +15,10 @@ from metalk8s_expand.platform.clock import Clock, Pending, Wait, poll_until
 from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.errors import DeadlineError, SettingsError, UnreachableError
-from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.parsing.addresses import parse_address
 from metalk8s_expand.platform.salt import job_cache
+from metalk8s_expand.platform.salt.blackout import BLACKOUT
 from metalk8s_expand.platform.salt.keys import Keys
 from metalk8s_expand.platform.salt.open_jobs import POLL_INTERVAL_S, OpenJob, PrefetchedJobs
 from metalk8s_expand.platform.salt_calls.minions import JobReturns, MinionCache, MinionJob
@@ -44,9 +44,6 @@ MAX_PREFETCH_MINIONS = 100
 PREFETCH_REQUEST_TIMEOUT_S = 1
 # Salt's client wraps all errors in one class, so only the text identifies a timeout.
 REQUEST_TIMEOUT = "Salt request timed out"
-# Part of the error with which such a minion rejects a job.
-BLACKOUT = "Minion in blackout mode"
-BLACKOUT_CODE = "minion-blackout"
 
 Result = TypeVar("Result")
 
@@ -317,12 +314,3 @@ def find_unreachable_minions(minions: Minions, names: Sequence[str]) -> dict[str
 def find_unresponsive_minions(minions: Minions, names: Sequence[str]) -> list[str]:
     """Return the names of the minions that cannot run a job, for whichever reason."""
     return list(find_unreachable_minions(minions, names))
-
-
-def advise_on_blackout(names: Sequence[str]) -> Hint:
-    command = Command(f"salt --list {shlex.quote(','.join(names))} saltutil.refresh_pillar")
-    return Hint(
-        f"set minion_blackout to false in the pillar or the grains of {format_names(names)};"
-        " then, on the Salt master: ",
-        command,
-    )

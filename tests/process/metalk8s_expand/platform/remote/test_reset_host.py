@@ -236,7 +236,8 @@ def test_linked_data_leaves_a_blank_host(blank: HostFiles) -> None:
     blank.write(ROCKY)
     blank.at("/var/lib/kubelet").rename(blank.at("/data"))
     blank.at("/var/lib/kubelet").symlink_to(blank.at("/data"))
-    blank.at("/var/lib/etcd").symlink_to(blank.at("/unmounted/etcd"))
+    blank.at("/etcd").mkdir()
+    blank.at("/var/lib/etcd").symlink_to(blank.at("/etcd"))
 
     assert by_command_line(blank)["left"] == []
 

@@ -15,7 +15,7 @@ from metalk8s_expand.deployments.interface.traits import FailureRule
 from metalk8s_expand.platform import dnf_messages
 from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.problems import Problem
-from metalk8s_expand.platform.salt import minions
+from metalk8s_expand.platform.salt import blackout
 from metalk8s_expand.platform.salt.states import orchestration_result
 from metalk8s_expand.platform.salt.states.orchestration_result import Failure
 
@@ -91,8 +91,8 @@ def _choose_hint(failure: Failure, node: str, rules: Sequence[FailureRule]) -> H
     host = failure.minion or node
     # A runner's own file operations fail on the master, although its other errors concern the node.
     state_host = failure.minion or "the Salt master"
-    if minions.BLACKOUT in failure.text:
-        return minions.advise_on_blackout([host])
+    if blackout.BLACKOUT in failure.text:
+        return blackout.advise_on_blackout([host])
     for rule in (*_FILE_SYSTEM_RULES, *rules, *_GENERAL_RULES):
         match = re.search(rule.pattern, failure.text)
         if match or (failure.is_silent and rule is _NO_RESPONSE_RULE):

@@ -20,12 +20,8 @@ from metalk8s_expand.platform.hints import Command, Hint, Text, build_command, j
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
-from metalk8s_expand.platform.salt.minions import (
-    BLACKOUT_CODE,
-    Silence,
-    advise_on_blackout,
-    find_unreachable_minions,
-)
+from metalk8s_expand.platform.salt.blackout import BLACKOUT_CODE, advise_on_blackout
+from metalk8s_expand.platform.salt.minions import Silence, find_unreachable_minions
 
 
 def check_ca_minion(

@@ -32,12 +32,8 @@ from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Text
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
-from metalk8s_expand.platform.salt.minions import (
-    BLACKOUT_CODE,
-    Silence,
-    advise_on_blackout,
-    find_unreachable_minions,
-)
+from metalk8s_expand.platform.salt.blackout import BLACKOUT_CODE, advise_on_blackout
+from metalk8s_expand.platform.salt.minions import Silence, find_unreachable_minions
 from metalk8s_expand.platform.salt.states import orchestration_result
 from metalk8s_expand.runs.journal.record import JournalRecord
 

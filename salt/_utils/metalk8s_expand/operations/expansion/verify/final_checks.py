@@ -21,12 +21,8 @@ from metalk8s_expand.platform.clock import Wait, wait_until
 from metalk8s_expand.platform.errors import ConflictError, DeadlineError, DeployError, ExpandError
 from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.problems import Problem
-from metalk8s_expand.platform.salt.minions import (
-    BLACKOUT_CODE,
-    Silence,
-    advise_on_blackout,
-    find_unreachable_minions,
-)
+from metalk8s_expand.platform.salt.blackout import BLACKOUT_CODE, advise_on_blackout
+from metalk8s_expand.platform.salt.minions import Silence, find_unreachable_minions
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.steps import StepName
