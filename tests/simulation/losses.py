@@ -20,7 +20,9 @@ def redeploys_one_working_node_at_a_time(cluster, outcome):
         if event.kind == "job ended":
             busy.discard(event.node)
         elif event.kind == "deployment started" and event.node in cluster.workloads.in_service:
-            yield from (f"{event} beside {other}" for other in busy - {event.node})
+            # The job of a dead host never ends, and must not hold up the other nodes.
+            others = (name for name in busy - {event.node} if cluster.machine(name).is_on)
+            yield from (f"{event} beside {other}" for other in others)
             busy.add(event.node)
 
 
