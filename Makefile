@@ -60,7 +60,7 @@ TEST_SUITES := setup static unit services imitation
 # The suites without a cluster come first, to fail early. A chaos case that fails leaves its lab running, so it comes last.
 SLOW_SUITES := setup sweep coverage slow-services other-salt release-tests nodes old-imitation chaos-one
 
-.PHONY: help demo check test test-slow test-full pytest properties simulate versions lint $(LINTERS) \
+.PHONY: help demo check test test-slow test-full pytest properties simulate compare versions lint $(LINTERS) \
 	$(TEST_SUITES) $(SLOW_SUITES) lab-check lab-build docs compile-tests browser chromium \
 	salt-synced salt-installed bench chaos screenshot bundle bundle-3002 runtime old-salt release clean
 
@@ -147,6 +147,9 @@ sweep: $(VENV)/.done
 
 simulate: $(VENV)/.done ## Run random lives of a simulated cluster for 5 minutes, or MINUTES=N, from SEED=N
 	@PYTHONPATH=salt/_utils $(BIN)/python -m tests.simulation $(MINUTES:%=--minutes=%) $(SEED:%=--seed=%)
+
+compare: $(VENV)/.done ## Show how the output of the simulated commands differs from that of HEAD, or BASE=COMMIT; select with ONLY=remove
+	@tests/sandbox $(BIN)/python -m tests.simulation.comparison $(BASE:%=--base=%) $(NEW:%=--new=%) $(ONLY:%=--only=%)
 
 # These tests run `make release`, which reads the package registry.
 release-tests: $(VENV)/.done $(VENV_RELEASE)/.done runtime

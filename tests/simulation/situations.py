@@ -18,6 +18,8 @@ from tests.simulation.workloads import name_pod
 SITUATIONS = {**unknowns.SITUATIONS}
 # Their commands cannot succeed as they are, so only the advice is of interest.
 REFUSALS = {**unknowns.REFUSALS}
+# The deployments differ in how a master joins and leaves.
+STANDALONE_SITUATIONS = ("add_master_and_infra", "add_roles", "remove_leader", "move_master")
 STARTUP_TAINT = {"key": "example.com/agent-not-ready", "effect": "NoExecute"}
 
 
