@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import BinaryIO, TypeVar
 
 from metalk8s_expand.cluster.etcd.snapshots import snapshot_policy
-from metalk8s_expand.cluster.etcd.snapshots.bbolt import CHUNK_BYTES
+from metalk8s_expand.cluster.etcd.snapshots.verification import CHUNK_BYTES
 from metalk8s_expand.platform.errors import PreflightError
 from metalk8s_expand.platform.files import open_replacement
 from metalk8s_expand.platform.hints import Command, Hint, Text

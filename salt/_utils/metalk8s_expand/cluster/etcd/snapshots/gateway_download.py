@@ -41,7 +41,7 @@ def download(etcd: Etcd, url: str, timeout: float, clock: Clock) -> Iterator[byt
     connection = http.client.HTTPSConnection(
         endpoint.hostname or "",
         endpoint.port or CLIENT_PORT,
-        timeout=compute_socket_timeout(timeout),
+        timeout=max(1.0, min(READ_TIMEOUT_S, timeout)),
         context=etcd.get_tls_context(),
     )
     # Not zero, so that an empty response counts as incomplete.
@@ -64,12 +64,7 @@ def download(etcd: Etcd, url: str, timeout: float, clock: Clock) -> Iterator[byt
         )
 
 
-def compute_socket_timeout(download_timeout: float) -> float:
-    """Return the timeout for each socket operation of a download, in seconds."""
-    return max(1.0, min(READ_TIMEOUT_S, download_timeout))
-
-
-def check_deadline(url: str, deadline: float, clock: Clock) -> None:
+def _check_deadline(url: str, deadline: float, clock: Clock) -> None:
     """Raise UnreachableError if the download from this URL has run past its deadline."""
     if clock.monotonic() > deadline:
         raise UnreachableError(
@@ -107,7 +102,7 @@ def _read_lines(
     while data := response.read1(_READ_BYTES):
         *lines, partial_line = (partial_line + data).split(b"\n")
         yield from filter(None, lines)
-        check_deadline(url, deadline, clock)
+        _check_deadline(url, deadline, clock)
         if len(partial_line) > _MAX_LINE_BYTES:
             raise UnreachableError(
                 f"etcd at {url} sent a response that is not a snapshot",
