@@ -126,7 +126,7 @@ def test_uninstall_leaves_declaration_and_nothing_else() -> None:
     assert on("bootstrap", "ls", PILLAR).stdout.split() == ["metalk8s_expand.sls", "top.sls"]
     result = inside("salt-run", "metalk8s_expand.status", check=False)
     assert "is not available" in result.stdout + result.stderr
-    result = on("bootstrap", "salt", "bootstrap", "metalk8s_expand_host.probe", check=False)
+    result = on("bootstrap", "salt", "bootstrap", "metalk8s_expand_host.certificates", check=False)
     assert "is not available" in result.stdout
     assert "nothing to do" in install("--uninstall")
 
