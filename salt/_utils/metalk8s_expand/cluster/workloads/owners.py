@@ -43,7 +43,7 @@ def read_owner(kube: Kube, owner: Owner) -> JsonObject | None:
 def _find_orphan(kube: Kube, deployment: Owner) -> JsonObject | None:
     """Return the ReplicaSet that ``kubectl delete --cascade=orphan`` has left running."""
     path = f"/apis/apps/v1/namespaces/{deployment.namespace}/replicasets"
-    for each in read_if_allowed(lambda: kube.list_all(path, {"resourceVersion": "0"})) or ():
+    for each in kube.list_all(path, {"resourceVersion": "0"}):
         metadata = get_metadata(each)
         is_orphan = metadata["name"].rpartition("-")[0] == deployment.name
         if is_orphan and not metadata.get("ownerReferences") and get_spec(each).get("replicas"):

@@ -212,7 +212,7 @@ class PodPair:
         try:
             events = self._kube.list_all(EVENTS_PATH, query)
         except UnreachableError:
-            # The RBAC role of an earlier release does not allow listing events.
+            # The events only explain a failure, and must not replace it with another.
             return None
         events = [
             event
