@@ -16,15 +16,8 @@ def take_etcd_snapshot(
     clock: Clock,
     progress: SnapshotProgress = backup.ignore_progress,
 ) -> SnapshotReport | None:
-    """Save and verify a snapshot of the cluster's etcd, and return its ``SnapshotReport``.
-
-    ``run_id`` becomes part of the file name. Return None if snapshots are disabled, or if there is
-    no etcd endpoint because no Node with the etcd role has reported an address. See
-    ``backup.take_snapshot`` for the errors.
-    """
-    if not settings.etcd_snapshot.enabled:
-        return None
-    etcd = cluster.connect_etcd()
+    """Return None if snapshots are disabled, or no etcd Node has reported an address."""
+    etcd = cluster.connect_etcd() if settings.etcd_snapshot.enabled else None
     if etcd is None:
         return None
     return backup.take_snapshot(etcd, settings.etcd_snapshot, run_id, clock, progress)

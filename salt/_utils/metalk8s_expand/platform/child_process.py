@@ -91,7 +91,6 @@ class ChildCall(Generic[Result]):
         return outcome
 
     def cancel(self) -> None:
-        """Kill the child process if it is still running, and discard its result."""
         pid = self._pid
         self._pid = None
         if pid is not None:
@@ -104,7 +103,6 @@ class ChildCall(Generic[Result]):
 def _run_child(
     function: Callable[[], object], sender: Connection, parent_pid: int, calls_salt: bool
 ) -> NoReturn:
-    """Call ``function`` in the forked child, send its result or error to the parent, and exit."""
     try:
         # Ctrl-C reaches the whole process group, and the parent decides what it means.
         signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -126,7 +124,6 @@ def _run_child(
 
 
 def _exit_with_parent(parent_pid: int) -> None:
-    """Block until the parent process has died, then exit this child process."""
     while os.getppid() == parent_pid:
         time.sleep(PARENT_POLL_INTERVAL_S)
     os._exit(1)

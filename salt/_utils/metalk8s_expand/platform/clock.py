@@ -35,11 +35,9 @@ class Clock:
     """The system clocks: wall time for display, monotonic time for deadlines."""
 
     def now(self) -> float:
-        """Return the wall time in seconds since the epoch."""
         return time.time()
 
     def monotonic(self) -> float:
-        """Return a time in seconds that never decreases."""
         return time.monotonic()
 
     def sleep(self, seconds: float) -> None:
@@ -50,10 +48,7 @@ class Clock:
 
 
 class TickingClock(Clock):
-    """A clock that wraps another one, and calls the callback ``tick`` regularly while it sleeps.
-
-    The callback runs at least twice a second, and may raise an exception to interrupt the sleep.
-    """
+    """Wraps a clock, and calls ``tick`` twice a second while it sleeps. That may raise."""
 
     TICK_S = 0.5
 
@@ -153,11 +148,9 @@ def poll(wait: Wait, attempt: Callable[[], Result | Pending], clock: Clock) -> T
 def poll_problems(
     wait: Wait, problems: Callable[[], Sequence[Problem]], clock: Clock
 ) -> Task[float]:
-    """Poll ``problems`` until it returns an empty list, and return the elapsed seconds.
+    """Poll the reasons why a condition is not met until there are none. Return the seconds taken.
 
-    ``problems`` returns the reasons why the awaited condition is not met yet, such as "Node w-1 is
-    not Ready", and must not change anything. If it raises a retryable ExpandError, that counts as
-    one such reason. On timeout, raises ``wait.error`` with the most recent reasons.
+    ``problems`` must not change anything.
     """
     started = clock.monotonic()
 
@@ -187,11 +180,7 @@ def retry(wait: Wait, attempt: Callable[[], Result | Pending], clock: Clock) -> 
 
 
 def collect_problems(problems: Callable[[], Sequence[Problem]]) -> tuple[Problem, ...]:
-    """Call ``problems`` once, and return its messages about why a condition is not met yet.
-
-    If it raises a retryable ExpandError, for example because the API server is restarting, the
-    error's summary is returned as the only message. Other errors propagate.
-    """
+    """Call ``problems``. A retryable error, as from a restarting API server, counts as one."""
     try:
         return tuple(problems())
     except ExpandError as error:
@@ -217,7 +206,6 @@ def call_while_waiting(task: Task[Result], callback: Callable[[], object]) -> Ta
 
 
 def run_task(task: Task[Result], clock: Clock) -> Result:
-    """Run one task to its end, sleeping for as long as it asks, and return its result."""
     with closing(task):
         while True:
             try:

@@ -15,18 +15,9 @@ from typing import Any
 
 from metalk8s_expand.platform.errors import StoppedError
 
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
-# Losing the terminal must not stop a command halfway. The operator can follow its progress from
-# another terminal.
-IGNORED_SIGNALS = (signal.SIGHUP,)
-
 
 class SignalFlag:
-    """Records whether SIGINT or SIGTERM has arrived, so that a command can stop at a safe point.
-
-    ``acknowledge`` is called with the name of the first signal from inside the signal handler, for
-    example to tell the operator that the command will stop.
-    """
+    """Records the first SIGINT or SIGTERM. The handler calls ``acknowledge`` with its name."""
 
     def __init__(self, acknowledge: Callable[[str], object] = lambda name: None) -> None:
         # The name of the first signal, or empty until one arrives.
@@ -35,7 +26,6 @@ class SignalFlag:
         self._is_interruptible = False
 
     def handle(self, number: int, frame: FrameType | None) -> None:
-        """Handle a signal: record the first one, and raise KeyboardInterrupt on the second."""
         if self.name:
             raise KeyboardInterrupt
         self.name = signal.Signals(number).name
@@ -82,8 +72,11 @@ def handle_signals(
         yield flag
         return
     handlers: dict[signal.Signals, Any] = {
-        **dict.fromkeys(STOP_SIGNALS, flag.handle),
-        **dict.fromkeys(IGNORED_SIGNALS, signal.SIG_IGN),
+        signal.SIGINT: flag.handle,
+        signal.SIGTERM: flag.handle,
+        # Losing the terminal must not stop a command halfway. The operator can follow its progress
+        # from another terminal.
+        signal.SIGHUP: signal.SIG_IGN,
     }
     previous_handlers = {
         number: signal.signal(number, handler) for number, handler in handlers.items()

@@ -5,13 +5,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 
-from metalk8s_expand.cluster.certificates import expiry, material
-from metalk8s_expand.cluster.certificates.entries import find_format_error
+from metalk8s_expand.cluster.certificates import expiry, x509
 from metalk8s_expand.cluster.certificates.expiry import (
     CertificatesByNode,
     ExpirySummary,
     NodeCertificates,
     SaltenvsByNode,
+    find_format_error,
 )
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Hint, Text, join_hints, serialize_commands
@@ -61,18 +61,18 @@ def summarize_expiry(
 def _summarize_node(
     name: str, certificates: NodeCertificates | Text, saltenvs: SaltenvsByNode
 ) -> ExpirySummary:
+    summary: ExpirySummary = {}
+    reason: Text
     if not isinstance(certificates, Mapping):
-        return _describe_unknown(certificates)
-    summary = expiry.find_first_to_expire(certificates)
-    if summary is None:
-        return {"unknown": "it has no readable certificate"}
-    if reasons := expiry.describe_unreadable(name, certificates, saltenvs):
-        summary.update(_describe_unknown(join_hints(reasons)))
-    return summary
-
-
-def _describe_unknown(reason: Text) -> ExpirySummary:
-    summary: ExpirySummary = {"unknown": str(reason)}
+        reason = certificates
+    elif first := expiry.find_first_to_expire(certificates):
+        summary = first
+        reason = join_hints(expiry.describe_unreadable(name, certificates, saltenvs))
+        if not reason:
+            return summary
+    else:
+        reason = "it has no readable certificate"
+    summary["unknown"] = str(reason)
     if commands := serialize_commands(reason):
         summary["commands"] = commands
     return summary
@@ -84,10 +84,10 @@ def _parse_response(
     """Return the certificates in a minion's response, or why it contains none."""
     if response is None or response is False:
         return Silence.NO_RESPONSE if has_accepted_key else Silence.NO_KEY
-    if isinstance(response, Mapping) and list(response) == [material.RESPONSE_KEY]:
+    if isinstance(response, Mapping) and list(response) == [x509.RESPONSE_KEY]:
         try:
             # Parsing yields new text from the host, such as the subjects of its certificates.
-            response = sanitize_json(material.interpret_material(response[material.RESPONSE_KEY]))
+            response = sanitize_json(x509.interpret_material(response[x509.RESPONSE_KEY]))
         except Exception as error:
             # A minion can return anything, and the certificate parser has errors of its own. One
             # malformed response must not abort the check of the other nodes.

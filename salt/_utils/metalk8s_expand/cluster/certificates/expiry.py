@@ -5,20 +5,17 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
-from typing import TypedDict
+from typing import Any, TypedDict
 
 from metalk8s_expand.cluster.certificates import files, signing_policies
-from metalk8s_expand.cluster.certificates.entries import CertificateEntry, KeyStatus
 from metalk8s_expand.platform.console.formatting import format_count
+from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.hints import Command, Hint, Text
 from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.parsing.reader import Reader
+from metalk8s_expand.platform.parsing.schema import derive_schema, find_schema_error
 from metalk8s_expand.platform.problems import Problem, to_problem
 
-# The certificates of one node, by purpose.
-NodeCertificates = Mapping[str, CertificateEntry]
-# The certificates of each node. A text is the reason why they could not be retrieved.
-CertificatesByNode = Mapping[str, NodeCertificates | Text]
 # The saltenv of each node whose version is known.
 SaltenvsByNode = Mapping[str, str]
 
@@ -53,6 +50,85 @@ DAY_S = 86_400
 MAX_THRESHOLD_DAYS = 3_650
 
 
+class KeyStatus(StrEnum):
+    """Whether a certificate's private key exists, is readable and matches the certificate.
+
+    The values appear in command output, so they are part of the public interface.
+    """
+
+    MATCHES = "fits"
+    MISMATCH = "is another's"
+    MISSING = "is missing"
+    UNREADABLE = "cannot be read"
+
+
+class ServedCertificate(TypedDict, total=False):
+    """The result of a TLS handshake with the port that should serve a certificate."""
+
+    port: int
+    # Why the handshake failed. If set, ``serial`` and ``not_after`` are absent.
+    error: str
+    serial: str
+    not_after: str
+
+
+class CertificateEntry(TypedDict, total=False):
+    """A certificate on a node. An unreadable one has only ``path`` and ``error``."""
+
+    # The certificate file, or the kubeconfig that embeds the certificate.
+    path: str
+    error: str
+    subject: str
+    issuer: str
+    # The serial number in hexadecimal.
+    serial: str
+    # The validity period, in ISO 8601.
+    not_before: str
+    not_after: str
+    # The time until expiry by the node's clock. Negative once the certificate has expired.
+    seconds_left: float
+    # A ``KeyStatus`` value. Absent if the key was not checked.
+    key: str
+    # Present only for certificates that a port serves.
+    served: ServedCertificate
+
+
+_SCHEMA = derive_schema(CertificateEntry)
+
+
+def find_format_error(response: Mapping[str, object]) -> str | None:
+    """Return why a minion's entries are malformed, if they are. It can return anything."""
+    problems = (_find_entry_error(purpose, entry) for purpose, entry in response.items())
+    return next(filter(None, problems), None)
+
+
+def _find_entry_error(purpose: str, entry: Any) -> str | None:
+    if problem := find_schema_error(entry, _SCHEMA, purpose):
+        return problem
+    if entry is None or None in entry.values():
+        return f"{purpose} has no value"
+
+    # Consumers treat any entry with ``seconds_left`` as complete, even if it also has an error.
+    is_unreadable = "error" in entry and "seconds_left" not in entry
+    required_keys = ["path"] if is_unreadable else ["path", "not_after", "seconds_left"]
+    for key in required_keys:
+        if key not in entry:
+            return f"{purpose} has no {key}"
+
+    if "served" in entry:
+        served = entry["served"]
+        required_keys = ["port", "error"] if "error" in served else ["port", "serial", "not_after"]
+        if "serial" not in entry or any(served.get(key) is None for key in required_keys):
+            return f"{purpose}:served is not complete"
+    return None
+
+
+# The certificates of one node, by purpose.
+NodeCertificates = Mapping[str, CertificateEntry]
+# The certificates of each node. A text is the reason why they could not be retrieved.
+CertificatesByNode = Mapping[str, NodeCertificates | Text]
+
+
 class ExpirySummary(TypedDict, total=False):
     """The certificate of a node that expires first, as ``status`` and ``health`` return it."""
 
@@ -82,7 +158,6 @@ class Renewal:
     locate_document: Callable[[str], str] = lambda name: name
 
     def format_hint(self, node: str, purpose: str, path: str) -> Text | None:
-        """Return the command that renews a certificate, or a pointer to the documentation."""
         if purpose in _CA_PURPOSES:
             guide = self.authority_guide or self.locate_document("docs/standalone.md")
             return f"see {guide}"
@@ -96,8 +171,6 @@ class Renewal:
 
 @dataclass(frozen=True)
 class ExpiryThresholds:
-    """The thresholds for reporting a certificate that is about to expire."""
-
     # A certificate with fewer days left is a problem.
     error: int = 7
     # A certificate with fewer days left causes a warning.
@@ -105,25 +178,20 @@ class ExpiryThresholds:
 
 
 def parse_expiry_thresholds(reader: Reader) -> ExpiryThresholds:
-    """Parse the pillar's ``metalk8s_expand:certificates``. ``reader`` collects any errors."""
     defaults = ExpiryThresholds()
     parse_days = scalars.integer(0, MAX_THRESHOLD_DAYS)
     error_days = reader.take("error_days", parse_days, defaults.error)
     warning_days = reader.take("warning_days", parse_days, defaults.warning)
     if warning_days < error_days:
         hint = f"write at least {error_days}, the value of error_days"
-        reader.add_problem(
-            reader.get_path("warning_days"), warning_days, "is smaller than error_days", hint
-        )
+        path = reader.get_path("warning_days")
+        reader.add_problem(path, warning_days, "is smaller than error_days", hint)
     reader.finish()
     return ExpiryThresholds(error_days, warning_days)
 
 
 def find_first_to_expire(certificates: NodeCertificates) -> ExpirySummary | None:
-    """Return the certificate that expires first, or None if none could be read.
-
-    CA certificates count. Unrecognized files, such as old copies in the PKI directory, do not.
-    """
+    """Return the certificate that expires first, or None if none could be read."""
     candidates = [
         (entry["seconds_left"], purpose)
         for purpose, entry in _select_known(certificates).items()
@@ -140,7 +208,6 @@ def find_first_to_expire(certificates: NodeCertificates) -> ExpirySummary | None
 
 
 def format_sync_command(node: str, saltenv: str | None) -> Command:
-    """Return the command that updates this project's modules on a node's minion."""
     saltenv = saltenv or "metalk8s-VERSION"
     return Command(shlex.join(["salt", node, "saltutil.sync_all", f"saltenv={saltenv}"]))
 
@@ -148,10 +215,7 @@ def format_sync_command(node: str, saltenv: str | None) -> Command:
 def describe_unreadable(
     node: str, certificates: NodeCertificates, saltenvs: SaltenvsByNode
 ) -> list[Problem]:
-    """Return a message for each unreadable certificate of a node.
-
-    There is also a message if the node did not report its kubelet's client certificate.
-    """
+    """Return a message for each unreadable certificate, and for a missing one of the kubelet."""
     messages = [
         to_problem(f"{entry['path']}: {entry['error']}")
         for entry in _select_known(certificates).values()
@@ -165,17 +229,12 @@ def describe_unreadable(
 def find_problems(
     certificates_by_node: CertificatesByNode, limits: ExpiryThresholds, renewal: Renewal = Renewal()
 ) -> list[Problem]:
-    """Return a message for each certificate problem that is an error rather than a warning.
-
-    These are: fewer than ``limits.error`` days left, an unreadable file, a missing or wrong key, a
-    port that does not serve the certificate on disk, and a node that could not be queried.
-    """
+    """Return a message for each certificate problem that is an error rather than a warning."""
     problems = []
     for node, certificates in _drop_duplicate_master(certificates_by_node).items():
         if not isinstance(certificates, Mapping):
-            problems.append(
-                to_problem(Hint(f"the certificates of {node} are unknown: ", certificates))
-            )
+            message = Hint(f"the certificates of {node} are unknown: ", certificates)
+            problems.append(to_problem(message))
             continue
         for purpose, entry in _select_known(certificates).items():
             problems.extend(_find_entry_problems(node, purpose, entry, limits, renewal))
@@ -185,42 +244,35 @@ def find_problems(
 def find_warnings(
     certificates_by_node: CertificatesByNode, limits: ExpiryThresholds, renewal: Renewal = Renewal()
 ) -> list[Problem]:
-    """Return a warning for each certificate that expires soon, but not soon enough to be an error.
-
-    Such a certificate has at least ``limits.error`` but fewer than ``limits.warning`` days left.
-    """
-    warnings = []
-    for node, certificates in _drop_duplicate_master(certificates_by_node).items():
-        if not isinstance(certificates, Mapping):
-            continue
-        for purpose, entry in _select_known(certificates).items():
-            if "seconds_left" not in entry:
-                continue
-            if limits.error * DAY_S <= entry["seconds_left"] < limits.warning * DAY_S:
-                warnings.append(_describe_expiry(node, purpose, entry, renewal))
-    return warnings
+    """Return a warning for each certificate that expires soon, but is not an error yet."""
+    return [
+        _describe_expiry(node, purpose, entry, renewal)
+        for node, certificates in _select_responses(_drop_duplicate_master(certificates_by_node))
+        for purpose, entry in _select_known(certificates).items()
+        if "seconds_left" in entry
+        and limits.error * DAY_S <= entry["seconds_left"] < limits.warning * DAY_S
+    ]
 
 
 def find_missing_certificates(
     certificates_by_node: CertificatesByNode, saltenvs: SaltenvsByNode
 ) -> list[Problem]:
     """Return a message for each node that did not report its kubelet's client certificate."""
-    problems = []
-    for node, certificates in certificates_by_node.items():
-        if not isinstance(certificates, Mapping):
-            continue
-        if reason := _describe_missing_kubelet(node, certificates, saltenvs):
-            problems.append(to_problem(Hint(f"some certificates of {node} are unknown: ", reason)))
-    return problems
+    return [
+        to_problem(Hint(f"some certificates of {node} are unknown: ", reason))
+        for node, certificates in _select_responses(certificates_by_node)
+        if (reason := _describe_missing_kubelet(node, certificates, saltenvs))
+    ]
 
 
 def find_stale_ports(certificates: NodeCertificates) -> list[Problem]:
     """Return a message for each port that does not serve the certificate that is on disk."""
-    problems = []
-    for purpose, entry in certificates.items():
-        if problem := _find_port_problem(purpose, entry):
-            problems.append(problem)
-    return problems
+    problems = (_find_port_problem(purpose, entry) for purpose, entry in certificates.items())
+    return [problem for problem in problems if problem]
+
+
+def _select_responses(by_node: CertificatesByNode) -> list[tuple[str, NodeCertificates]]:
+    return [(node, entries) for node, entries in by_node.items() if isinstance(entries, Mapping)]
 
 
 def _select_known(certificates: NodeCertificates) -> NodeCertificates:
@@ -243,27 +295,17 @@ def _describe_missing_kubelet(
 
 
 def _drop_duplicate_master(certificates_by_node: CertificatesByNode) -> CertificatesByNode:
-    """Return the certificates by node, without reporting the Salt master's certificate twice.
-
-    The entry for the master's kubeconfig is left out if a node reports the same certificate.
-    """
+    """Leave out the master's kubeconfig if a node reports the same certificate."""
     master = certificates_by_node.get(MASTER)
-    if not isinstance(master, Mapping) or KUBECONFIG not in master:
-        return certificates_by_node
-    serial = master[KUBECONFIG].get("serial")
-    if serial is None or not _has_kubeconfig_with_serial(certificates_by_node, serial):
+    serial = master.get(KUBECONFIG, {}).get("serial") if isinstance(master, Mapping) else None
+    is_reported = serial is not None and any(
+        certificates.get(purpose, {}).get("serial") == serial
+        for _, certificates in _select_responses(certificates_by_node)
+        for purpose in files.KUBECONFIGS
+    )
+    if not is_reported:
         return certificates_by_node
     return {node: entries for node, entries in certificates_by_node.items() if node != MASTER}
-
-
-def _has_kubeconfig_with_serial(certificates_by_node: CertificatesByNode, serial: str) -> bool:
-    for certificates in certificates_by_node.values():
-        if not isinstance(certificates, Mapping):
-            continue
-        for purpose in files.KUBECONFIGS:
-            if purpose in certificates and certificates[purpose].get("serial") == serial:
-                return True
-    return False
 
 
 def _find_entry_problems(

@@ -10,11 +10,11 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TypedDict
 
-from metalk8s_expand.cluster.certificates import files, material, signing_policies, x509
-from metalk8s_expand.cluster.certificates.entries import CertificateEntry
+from metalk8s_expand.cluster.certificates import files, signing_policies, x509
 from metalk8s_expand.cluster.certificates.expiry import (
     KUBECONFIG,
     MASTER,
+    CertificateEntry,
     NodeCertificates,
     find_stale_ports,
 )
@@ -50,7 +50,6 @@ class Locations(TypedDict):
 def build_locations(
     directory: str = signing_policies.PKI, ports: Mapping[str, int] = signing_policies.PORTS
 ) -> Locations:
-    """Return where to look for certificates on a host with this PKI directory and these ports."""
     pki_directory = Path(directory)
     etc_directory = pki_directory.parent.parent
     purposes = {
@@ -81,14 +80,10 @@ def inspect_certificates(
     *,
     clock: Clock,
 ) -> dict[str, CertificateEntry]:
-    """Return the details of all certificates that this host has or should have.
+    """Return all certificates that this host has or should have, by purpose or else by path.
 
-    The result is keyed by purpose, or by path for a certificate that has no known name. For server
-    certificates, this also connects to the local TLS port to see which certificate it serves.
-
-    ``expected`` maps each purpose to a path without the file extension. ``address`` is the node's
-    address. ``directory`` is the PKI directory; kubeconfigs and MetalK8s's other certificates are
-    located relative to it. ``ports`` maps a purpose to the port that serves the certificate.
+    ``expected`` maps each purpose to a path without the file extension. This also connects to
+    ``ports`` at the node's ``address``, to see which certificates they serve.
     """
     public_material = read_certificates.read_material(
         build_locations(directory, ports),
@@ -98,7 +93,7 @@ def inspect_certificates(
         x509.derive_public_key,
         host_facts.find_listeners,
     )
-    entries = material.interpret_material(public_material)
+    entries = x509.interpret_material(public_material)
     log.debug("Inspected %d certificates and %d ports", len(entries), len(public_material["ports"]))
     return entries
 
@@ -115,11 +110,11 @@ def inspect_master_certificate(
     now = clock.now()
     try:
         reading = read_certificates.read_client_certificate(Path(kubeconfig), context)
-        entry = material.interpret_client_certificate(reading, now) if reading else None
+        entry = x509.interpret_client_certificate(reading, now) if reading else None
     except FileNotFoundError:
         return {}
     except (OSError, ValueError) as error:
-        return {MASTER: {KUBECONFIG: material.build_unreadable_entry(kubeconfig, error)}}
+        return {MASTER: {KUBECONFIG: x509.build_unreadable_entry(kubeconfig, error)}}
     if entry is None or entry["path"].startswith(f"{signing_policies.PKI}/"):
         return {}
     return {MASTER: {KUBECONFIG: entry}}
@@ -135,9 +130,7 @@ def reload_certificates(
 ) -> dict[str, str]:
     """Restart the kubelet if necessary, then wait until every port serves its current certificate.
 
-    ``inspect`` returns the host's certificates, and ``restart`` restarts a systemd unit. Return the
-    ``changes`` for the Salt state; with ``test``, do nothing else. Raise DeployError with the
-    remaining problems after ``timeout`` seconds.
+    Return the ``changes`` for the Salt state; with ``test``, do nothing else.
     """
     entries = inspect()
     stale_units = [

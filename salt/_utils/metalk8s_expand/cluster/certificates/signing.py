@@ -58,23 +58,20 @@ def find_due_certificates(
     days_remaining: float,
     directory: str = signing_policies.PKI,
 ) -> dict[str, str]:
-    """Return which of this host's certificates must be issued or renewed, and why.
+    """Return the reason, by purpose, for each certificate that must be issued or renewed.
 
-    ``paths``, ``contents`` and the result are keyed by certificate name, as in ``{"apiserver": "it
-    does not exist"}``. ``paths`` have no file extension, and ``contents`` is what each certificate
-    must contain. ``directory`` contains the CA certificates.
+    ``paths`` have no file extension. ``directory`` contains the CA certificates.
     """
     authorities = {contents[purpose]["authority"] for purpose in paths}
     key_ids = {name: _read_key_id(Path(directory) / f"{name}.crt") for name in authorities}
     reasons = {}
     for purpose, path in paths.items():
         current = _load_certificate(path)
-        if isinstance(current, str):
-            reasons[purpose] = current
-            continue
         desired = contents[purpose]
         key_id = key_ids[desired["authority"]]
-        if reason := find_reason_to_sign(current, desired, key_id, now, days_remaining):
+        if isinstance(current, str):
+            reasons[purpose] = current
+        elif reason := find_reason_to_sign(current, desired, key_id, now, days_remaining):
             reasons[purpose] = reason
     return reasons
 
@@ -92,7 +89,8 @@ def find_reason_to_sign(
     """
     if current.not_after - now < days_remaining * DAY_S:
         return f"less than {days_remaining:g} days are left"
-    if _sort_attributes(current.subject) != _sort_attributes(desired["subject"]):
+    # OpenSSL and RFC 4514 write the attributes in different orders.
+    if sorted(current.subject.split(",")) != sorted(desired["subject"].split(",")):
         return f"its subject is {current.subject}, not {desired['subject']}"
     if set(current.names) != set(desired["names"]):
         return f"its names are {_join_names(current.names)}, not {_join_names(desired['names'])}"
@@ -102,21 +100,14 @@ def find_reason_to_sign(
 
 
 def renew(paths: Mapping[str, str], reasons: Mapping[str, str], sign: Signer) -> dict[str, str]:
-    """Have the CA sign the certificates named in ``reasons``, and write them and their keys.
-
-    ``reasons`` is the result of ``find_due_certificates``. A copy is returned, as the ``changes``
-    for the Salt state. ``paths`` gives each certificate's path without the file extension.
+    """Have the CA sign the certificates in ``reasons``, write them, and return the ``changes``.
 
     A missing or unreadable private key is replaced with a new one. Private keys never leave this
-    host. Nothing is written unless the CA signs every certificate. Raise DeployError if a returned
-    certificate does not match its key.
+    host. Nothing is written unless the CA signs every certificate.
     """
     log.debug("Requesting certificates: %s", ", ".join(reasons))
-    private_keys = {}
-    public_keys = {}
-    for purpose in reasons:
-        private_keys[purpose] = _load_or_generate_key(Path(f"{paths[purpose]}.key"))
-        public_keys[purpose] = x509.derive_public_key(private_keys[purpose])
+    private_keys = {each: _load_or_generate_key(Path(f"{paths[each]}.key")) for each in reasons}
+    public_keys = {purpose: x509.derive_public_key(key) for purpose, key in private_keys.items()}
 
     certificates = sign(public_keys)
     for purpose in reasons:
@@ -138,8 +129,7 @@ def extract_signed_certificates(
 ) -> Mapping[str, str]:
     """Return the certificates from the result of ``publish.publish``, which is keyed by minion ID.
 
-    Raise UnreachableError if the CA minion did not respond, and DeployError if it returned an error
-    or rejected a certificate. ``saltenv`` is the one that has the CA's modules, if known.
+    ``saltenv`` is the one that has the CA's modules, if known.
     """
     if not responses:
         raise UnreachableError(
@@ -205,14 +195,6 @@ def sign_all(
             signed[purpose] = ssl.DER_cert_to_PEM_cert(result["data"])
     log.debug("Signed %d and rejected %d certificates of %r", len(signed), len(rejected), requester)
     return {"signed": signed, "refused": rejected}
-
-
-def _sort_attributes(subject: str) -> list[str]:
-    """Split an X.509 subject into sorted attributes, so that two subjects can be compared.
-
-    OpenSSL and RFC 4514 write the attributes in different orders.
-    """
-    return sorted(subject.split(","))
 
 
 def _join_names(names: Iterable[str]) -> str:

@@ -66,25 +66,18 @@ class CertificateTemplate:
 
 @dataclass(frozen=True)
 class Subject:
-    """The node for which certificates are issued: its name, address and roles.
-
-    This is not an X.509 subject. The subjects and alternative names are derived from it.
-    """
+    """The node from which the X.509 subjects and alternative names are derived."""
 
     name: str
     address: str
     roles: tuple[str, ...]
-    # The DNS names of the ``kubernetes`` Service, for the API server's certificate.
+    # The names and addresses of the ``kubernetes`` Service, for the API server's certificate.
     cluster_names: tuple[str, ...] = ()
-    # The IP addresses of the ``kubernetes`` Service, for the API server's certificate.
     cluster_addresses: tuple[str, ...] = ()
 
 
 class CertificateContents(TypedDict):
-    """The CA, subject and alternative names that a certificate must have.
-
-    A node compares its certificate files with this to decide whether to request new ones.
-    """
+    """What a node compares a certificate with, to decide whether to request a new one."""
 
     # The CA that signs it: one of AUTHORITIES.
     authority: str
@@ -151,10 +144,7 @@ PORTS: Mapping[str, int] = {
 
 
 def get_certificate_templates(node_roles: Sequence[str]) -> dict[str, CertificateTemplate]:
-    """Return the certificates that a node with these roles needs and may request.
-
-    The result maps each certificate's name, such as ``etcd-peer``, to its template.
-    """
+    """Return the certificates that a node with these roles needs and may request."""
     purposes = dict(_COMMON_PURPOSES)
     for role in node_roles:
         purposes.update(_PURPOSES_BY_ROLE.get(role, {}))
@@ -162,19 +152,12 @@ def get_certificate_templates(node_roles: Sequence[str]) -> dict[str, Certificat
 
 
 def list_paths(node_roles: Sequence[str]) -> dict[str, str]:
-    """Return the path, without ``.crt`` or ``.key``, of each certificate that these roles need.
-
-    For example: ``{"kubelet-client": "/etc/kubernetes/pki/kubelet-client", ...}``.
-    """
+    """Return the path, without ``.crt`` or ``.key``, of each certificate that these roles need."""
     return {purpose: PATHS[purpose] for purpose in get_certificate_templates(node_roles)}
 
 
 def build_expected_contents(subject: Subject) -> dict[str, CertificateContents]:
-    """Return the expected CA, X.509 subject and alternative names of each certificate of a node.
-
-    ``subject`` describes the node. The result is keyed by certificate name, such as ``etcd-peer``.
-    No file is read.
-    """
+    """Return the expected CA, X.509 subject and alternative names of each certificate of a node."""
     return {
         name: {
             "authority": purpose.ca,
@@ -186,10 +169,7 @@ def build_expected_contents(subject: Subject) -> dict[str, CertificateContents]:
 
 
 def format_policy_name(node: str, purpose: str) -> str:
-    """Return the signing policy name for one certificate, such as ``worker-1/kubelet-client``.
-
-    The name is unique because a node name cannot contain a slash.
-    """
+    """The name is unique, because a node name cannot contain a slash."""
     return f"{node}/{purpose}"
 
 

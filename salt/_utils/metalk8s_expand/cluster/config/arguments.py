@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
-from metalk8s_expand.platform.hints import join_hints
+from metalk8s_expand.platform.hints import Text, join_hints
 from metalk8s_expand.platform.parsing.suggestions import suggest
 from metalk8s_expand.platform.problems import Problem, to_problem
 
@@ -18,11 +18,7 @@ MAX_DURATION_S = 1e9
 
 
 def parse_all(*parsers: Callable[[], Any]) -> list[Any]:
-    """Call each argument parser and return the results in order.
-
-    Raises one SettingsError that combines the problems of all parsers, so that the operator can fix
-    them all at once.
-    """
+    """Return the result of each parser, or raise one SettingsError with the problems of all."""
     values = []
     errors = []
     for parse in parsers:
@@ -32,43 +28,30 @@ def parse_all(*parsers: Callable[[], Any]) -> list[Any]:
             errors.append(error)
     if len(errors) == 1:
         raise errors[0]
-    if errors:
-        raise _combine_errors(errors)
+    problems: list[InvalidField | Problem] = []
+    for each in errors:
+        problems.extend(each.problems or [to_problem(each.summary)])
+    reject_arguments(problems, join_hints(dict.fromkeys(each.hint for each in errors)) or None)
     return values
 
 
-def _combine_errors(errors: Iterable[SettingsError]) -> SettingsError:
-    problems: list[InvalidField | Problem] = []
-    hints = []
-    for error in errors:
-        problems.extend(error.problems or [to_problem(error.summary)])
-        if error.hint and error.hint not in hints:
-            hints.append(error.hint)
-    return SettingsError(
-        INVALID_ARGUMENTS_MESSAGE,
-        code="invalid-argument",
-        problems=problems,
-        hint=join_hints(hints) or None,
-    )
+def reject_arguments(problems: Sequence[InvalidField | Problem], hint: Text | None = None) -> None:
+    """Raise SettingsError if there are any problems."""
+    if problems:
+        raise SettingsError(
+            INVALID_ARGUMENTS_MESSAGE, code="invalid-argument", problems=problems, hint=hint
+        )
 
 
 def parse_seconds(name: str, value: float) -> float:
-    """Return the argument if it is a non-negative number of seconds, or raise SettingsError."""
-    if (
-        isinstance(value, bool)
-        or not isinstance(value, (int, float))
-        or not 0 <= value <= MAX_DURATION_S
-    ):
-        raise SettingsError(
-            f"{name} is {value!r}",
-            code="invalid-argument",
-            hint="write a number of seconds, 0 or more",
-        )
+    is_number = isinstance(value, (int, float)) and not isinstance(value, bool)
+    if not is_number or not 0 <= value <= MAX_DURATION_S:
+        hint = "write a number of seconds, 0 or more"
+        raise SettingsError(f"{name} is {value!r}", code="invalid-argument", hint=hint)
     return value
 
 
 def parse_count(name: str, value: object, maximum: int) -> int:
-    """Return the argument if it is an integer from 1 to ``maximum``, or raise SettingsError."""
     if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value <= maximum:
         problem = InvalidField(name, value, f"is not a number from 1 to {maximum}")
         raise SettingsError(INVALID_ARGUMENTS_MESSAGE, code="invalid-argument", problems=[problem])
@@ -85,8 +68,7 @@ def validate_flags(**flags: object) -> None:
         for name, value in flags.items()
         if not isinstance(value, bool)
     ]
-    if problems:
-        raise SettingsError(INVALID_ARGUMENTS_MESSAGE, code="invalid-argument", problems=problems)
+    reject_arguments(problems)
 
 
 def find_unknown_arguments(given: Iterable[str], known: Collection[str]) -> list[InvalidField]:

@@ -1,7 +1,4 @@
-"""The names of the preflight checks.
-
-Operators use these names to skip checks.
-"""
+"""The names with which operators skip preflight checks."""
 
 from __future__ import annotations
 
@@ -9,10 +6,7 @@ from metalk8s_expand.platform.enums import StrEnum
 
 
 class CheckName(StrEnum):
-    """The name of a preflight check.
-
-    Checks run, and their results are reported, in this order.
-    """
+    """Checks run, and their results are reported, in this order."""
 
     OS = "os"
     ARCHITECTURE = "architecture"

@@ -33,13 +33,9 @@ def complete_settings(
     cluster: ClusterConfiguration,
     read_version: Callable[[], SourcedValue | None],
 ) -> Settings:
-    """Return the pillar's settings with the omitted version and networks taken from the cluster.
+    """Take the omitted version and networks from the cluster, and validate the result.
 
-    ``read_version`` gets the cluster's version from the API. It is not called if the pillar sets a
-    default version.
-
-    Raises SettingsError if a network in the pillar differs from the cluster's, or if a node has no
-    version or an address that conflicts with the cluster's networks.
+    ``read_version`` asks the API, and is not called if the pillar sets a default version.
     """
     contradictions = list(find_contradictions(declared, cluster))
     raise_problems(
@@ -53,9 +49,8 @@ def complete_settings(
     for name, node in completed.nodes.items():
         path = f"{PILLAR}:nodes:{name}"
         if not node.version:
-            problems.append(
-                InvalidField(f"{path}:version", None, "is missing", MISSING_VERSION_HINT)
-            )
+            missing = InvalidField(f"{path}:version", None, "is missing", MISSING_VERSION_HINT)
+            problems.append(missing)
         # Check the address again, now that the cluster's own networks are known.
         problems.extend(find_network_problems(completed, f"{path}:address", node))
     raise_problems("the declaration is not complete", problems, code="invalid-declaration")
@@ -63,10 +58,7 @@ def complete_settings(
 
 
 def fill_defaults(declared: Settings, cluster: ClusterConfiguration) -> Settings:
-    """Return the settings with the cluster's CA minion, and its version and networks if omitted.
-
-    Unlike ``complete_settings``, this does not validate the result.
-    """
+    """Like ``complete_settings``, without the validation."""
     version = declared.defaults.version or cluster.single(cluster_values.VERSION)
     return dataclasses.replace(
         declared,
@@ -97,7 +89,6 @@ def list_declared_values(declared: Settings) -> ClusterConfiguration:
 def find_contradictions(
     declared: Settings, cluster: ClusterConfiguration
 ) -> Iterator[InvalidField]:
-    """Yield a problem if the pillar's Pod or Service network differs from the cluster's."""
     for name, label, key in NETWORKS:
         declared_cidr = getattr(declared, name)
         actual = cluster.values.get(key)

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypedDict
 
+from metalk8s_expand.platform.parsing.schema import as_mapping
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -23,16 +24,8 @@ SERVICE = "networks.service"
 PROXIES = {"http": "proxies.http", "https": "proxies.https", "no_proxy": "proxies.no_proxy"}
 CA_MINION = "ca.minion"
 VERSION = "version"
-KEYS = (
-    CONTROL_PLANE,
-    WORKLOAD_PLANE,
-    WORKLOAD_MTU,
-    POD,
-    SERVICE,
-    *PROXIES.values(),
-    CA_MINION,
-    VERSION,
-)
+_NETWORK_KEYS = (CONTROL_PLANE, WORKLOAD_PLANE, WORKLOAD_MTU, POD, SERVICE)
+KEYS = (*_NETWORK_KEYS, *PROXIES.values(), CA_MINION, VERSION)
 
 KIND = "BootstrapConfiguration"
 API_VERSIONS = ("metalk8s.scality.com/v1alpha2", "metalk8s.scality.com/v1alpha3")
@@ -42,8 +35,6 @@ DEFAULT_MTU = "1460"
 
 
 class SourcedValueData(TypedDict):
-    """A value of the cluster's configuration and where it was read from, as JSON output."""
-
     value: list[str]
     source: str
 
@@ -86,8 +77,11 @@ class ClusterConfiguration:
         return ClusterConfiguration(ordered, (*self.problems, *other.problems))
 
     def with_value(self, key: str, value: SourcedValue) -> ClusterConfiguration:
-        """Return a copy in which ``key`` is set to ``value``."""
         return ClusterConfiguration({key: value}).with_fallback(self)
+
+    @classmethod
+    def from_problem(cls, message: str) -> ClusterConfiguration:
+        return cls(problems=(to_problem(message),))
 
     def as_dict(self) -> dict[str, SourcedValueData]:
         return {
@@ -99,16 +93,13 @@ class ClusterConfiguration:
 def parse_bootstrap_file(document: object, path: str) -> ClusterConfiguration:
     """Parse a BootstrapConfiguration, v1alpha2 or v1alpha3, that was loaded from ``path``."""
     if not isinstance(document, Mapping) or document.get("kind") != KIND:
-        return ClusterConfiguration(
-            problems=(to_problem(f"{path} is not a {KIND}, so it is ignored"),)
-        )
+        return ClusterConfiguration.from_problem(f"{path} is not a {KIND}, so it is ignored")
     version = document.get("apiVersion")
     if version not in API_VERSIONS:
         supported = " and ".join(API_VERSIONS)
-        problem = to_problem(
+        return ClusterConfiguration.from_problem(
             f"{path} has the apiVersion {sanitize(version)}, but only {supported} are supported"
         )
-        return ClusterConfiguration(problems=(problem,))
     reader = _SourceReader(path)
     planes = {"controlPlane": CONTROL_PLANE, "workloadPlane": WORKLOAD_PLANE}
     reader.read_networks(document, {**planes, "pods": POD, "services": SERVICE})
@@ -144,10 +135,7 @@ def parse_description(cluster: Mapping[str, Any], minion: str) -> ClusterConfigu
 
 
 class _SourceReader:
-    """Collects the cluster's configuration values from one file or pillar.
-
-    A malformed value is skipped and described in ``problems``.
-    """
+    """Collects the values of one file or pillar. A malformed one is only a problem."""
 
     def __init__(self, source: str) -> None:
         self.source = source
@@ -158,7 +146,6 @@ class _SourceReader:
         return ClusterConfiguration(self.values, tuple(self.problems))
 
     def get_mapping(self, parent: Mapping[str, Any], key: str) -> Mapping[str, Any]:
-        """Return the mapping under a key, or an empty one if it is missing or malformed."""
         value = parent.get(key)
         if isinstance(value, Mapping):
             return value
@@ -167,12 +154,7 @@ class _SourceReader:
         return {}
 
     def read_networks(self, document: Mapping[str, Any], keys: Mapping[str, str]) -> None:
-        """Store the CIDRs under ``networks`` in the document.
-
-        ``keys`` maps each network's name in the document to the key under which it is stored.
-
-        A network is a CIDR, a list of CIDRs, or a mapping that has either under ``cidr``.
-        """
+        """Read each network in ``keys``: a CIDR, a list, or either of them under ``cidr``."""
         networks = self.get_mapping(document, "networks")
         for name, key in keys.items():
             cidrs = networks.get(name)
@@ -182,9 +164,7 @@ class _SourceReader:
 
     def read_mtu(self, document: Mapping[str, Any], name: str) -> bool:
         """Store the workload network's MTU, ``networks:NAME:mtu``. Return whether it is set."""
-        networks = document.get("networks")
-        plane = networks.get(name) if isinstance(networks, Mapping) else None
-        mtu = plane.get("mtu") if isinstance(plane, Mapping) else None
+        mtu = as_mapping(as_mapping(document.get("networks")).get(name)).get("mtu")
         self._read(WORKLOAD_MTU, f"networks:{name}:mtu", mtu, _parse_mtu)
         return mtu is not None
 
@@ -197,11 +177,7 @@ class _SourceReader:
         self._read(key, key, value, _parse_string)
 
     def _read(self, key: str, path: str, value: object, parse: Callable[[object], str]) -> None:
-        """Parse a value, or each element of a list, and store the distinct results under ``key``.
-
-        None is ignored. If ``parse`` raises ValueError, whose text must say what was expected, a
-        problem is recorded for ``path`` instead.
-        """
+        """Store a value or a list under ``key``. A ValueError of ``parse`` says what it expects."""
         if value is None:
             return
         elements: Sequence[object] = value if isinstance(value, (list, tuple)) else (value,)

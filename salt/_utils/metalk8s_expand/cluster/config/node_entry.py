@@ -89,7 +89,6 @@ def _parse_taint(value: object) -> Taint:
 
 
 def _parse_custom_label_key(value: object) -> str:
-    """Parse the key of an operator-defined Node label, rejecting role labels and reserved ones."""
     key = scalars.label_key(value)
     if key in roles.format_label_keys((roles.BOOTSTRAP, *roles.INTERNAL)):
         raise scalars.InvalidValueError(
@@ -107,7 +106,6 @@ def _parse_custom_label_key(value: object) -> str:
 
 
 def _parse_custom_profile_name(value: object) -> str:
-    """Parse the name of an operator-defined profile, rejecting the names of built-in profiles."""
     if value == roles.BOOTSTRAP or value in PROFILES:
         raise scalars.InvalidValueError("is the name of a built-in profile", "choose another name")
     return scalars.node_name(value)
@@ -195,16 +193,11 @@ def parse_node(
 
 
 def parse_skipped_checks(preflight: Reader) -> tuple[str, ...]:
-    """Return the check names that a ``preflight`` section of the pillar lists under ``skip``."""
     return preflight.take_list("skip", _parse_check_name)
 
 
 def _resolve_profile(reader: Reader, defaults: NodeDefaults) -> Profile:
-    """Return the roles, taints and labels that a node entry gets from its profile.
-
-    The entry may name a profile, inherit the default one, or set ``roles`` and ``taints`` itself,
-    which gives a profile with an empty name. Mistakes are recorded in ``reader``.
-    """
+    """An entry that sets ``roles`` and ``taints`` itself gets a profile with an empty name."""
     inline_roles = _parse_roles(reader, required="roles" in reader)
     inline_profile = Profile("", inline_roles, _parse_taints(reader))
     name = reader.take("profile", _build_name_parser("profile", defaults.profiles), None)
@@ -236,11 +229,9 @@ def _parse_roles(reader: Reader, required: bool) -> tuple[str, ...]:
 def _parse_taints(reader: Reader) -> tuple[Taint, ...]:
     taints = reader.take_list("taints", _parse_taint)
     identities = [(taint.key, taint.effect) for taint in taints]
-    repeated = {identity for identity in identities if identities.count(identity) > 1}
-    for key, effect in repeated:
-        reader.add_problem(
-            reader.get_path("taints"), f"{key}:{effect}", "appears twice", "keep one of them"
-        )
+    path = reader.get_path("taints")
+    for key, effect in {identity for identity in identities if identities.count(identity) > 1}:
+        reader.add_problem(path, f"{key}:{effect}", "appears twice", "keep one of them")
     return taints
 
 

@@ -10,7 +10,8 @@ import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE, PILLAR, Settings
+from metalk8s_expand.cluster.config.arguments import reject_arguments
+from metalk8s_expand.cluster.config.settings import PILLAR, Settings
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
 from metalk8s_expand.platform.hints import Hint, Text, build_command
 from metalk8s_expand.platform.parsing.suggestions import join_names, suggest, suggest_names
@@ -33,10 +34,7 @@ MAX_LISTED_NODES = 20
 
 @dataclass(frozen=True)
 class Selection:
-    """The nodes that a command should act on, from its ``nodes`` and ``profiles`` arguments.
-
-    If both arguments are given, a node must match both.
-    """
+    """The arguments ``nodes`` and ``profiles``. If both are given, a node must match both."""
 
     # Node names and globs, or None for any node.
     nodes: tuple[str, ...] | None = None
@@ -45,10 +43,7 @@ class Selection:
 
     @property
     def single(self) -> str | None:
-        """Return the node name if exactly one was given, with no glob or profile, else None.
-
-        The name is not checked against the pillar.
-        """
+        """Return the node name if exactly one was given, with no glob or profile, else None."""
         if self.profiles is not None or self.nodes is None or len(self.nodes) != 1:
             return None
         [name] = self.nodes
@@ -87,12 +82,10 @@ class Selection:
 
 
 def parse_selection(nodes: object = None, profiles: object = None) -> Selection:
-    """Parse the ``nodes`` and ``profiles`` arguments. Raises SettingsError if either is invalid."""
     problems: list[InvalidField] = []
     node_names = split_names(NODES, nodes, _NODES_SYNTAX, problems)
     profile_names = split_names(PROFILES, profiles, _PROFILES_SYNTAX, problems)
-    if problems:
-        raise SettingsError(INVALID_ARGUMENTS_MESSAGE, code="invalid-argument", problems=problems)
+    reject_arguments(problems)
     if profile_names:
         # Profile names are always lowercase.
         profile_names = tuple(dict.fromkeys(name.lower() for name in profile_names))
@@ -106,13 +99,11 @@ def select_single_node(node: object, key: str = NODE) -> Selection:
     if not problems and (len(names) != 1 or is_glob(names[0])):
         hint = "write the name of one node; expand takes several names, and globs"
         problems.append(InvalidField(key, node, "is not one name", hint))
-    if problems:
-        raise SettingsError(INVALID_ARGUMENTS_MESSAGE, code="invalid-argument", problems=problems)
+    reject_arguments(problems)
     return Selection(names)
 
 
 def parse_node_name(node: object, key: str = NODE) -> str:
-    """Return the argument ``key`` as one name. Raises SettingsError for anything else."""
     return str(select_single_node(node, key).single)
 
 
@@ -126,8 +117,7 @@ def parse_node_names(node: object, limit: int) -> tuple[str, ...]:
     if len(names) > limit:
         hint = f"split them into runs of at most {limit} nodes"
         problems.append(InvalidField(NODE, len(names), "has too many names", hint))
-    if problems:
-        raise SettingsError(INVALID_ARGUMENTS_MESSAGE, code="invalid-argument", problems=problems)
+    reject_arguments(problems)
     return names
 
 
@@ -139,11 +129,7 @@ def is_glob(text: str) -> bool:
 def split_names(
     key: str, argument: object, syntax: str, problems: list[InvalidField]
 ) -> tuple[str, ...] | None:
-    """Split a string or a list of strings into unique names. Append mistakes to ``problems``.
-
-    For example, ``"a,b"`` gives ``("a", "b")``. Return None if the argument was not given. ``key``
-    is the argument's name, for error messages.
-    """
+    """Split the argument ``key`` into unique names, or return None if it was not given."""
     if argument is None:
         return None
     names: list[str] = []
@@ -181,7 +167,6 @@ def match_names(patterns: Sequence[str] | None, names: Iterable[str]) -> list[st
 
 
 def _find_unmatched_patterns(patterns: Sequence[str], declared: Settings) -> list[InvalidField]:
-    """Return a problem for each name or glob that matches no node in the pillar."""
     path = f"{PILLAR}:nodes"
     unknown = [name for name in patterns if not is_glob(name) and name not in declared.nodes]
     hints = suggest_names(unknown, declared.nodes)
@@ -196,7 +181,6 @@ def _find_unmatched_patterns(patterns: Sequence[str], declared: Settings) -> lis
 
 
 def _find_unused_profiles(profiles: Sequence[str], declared: Settings) -> list[InvalidField]:
-    """Return a problem for each profile that is unknown, or that no node in the pillar has."""
     used = dict.fromkeys(node.profile for node in declared.nodes.values() if node.profile)
     problems = []
     for profile in profiles:
@@ -228,7 +212,6 @@ def _filter_by_profile(
 
 
 def _build_no_match_error(problems: Sequence[InvalidField]) -> SettingsError:
-    """Return the error for names, globs and profiles that match no node."""
     patterns = [str(problem.value) for problem in problems if problem.path != PROFILES]
     code = "no-matching-node"
     hint: Text | None = None

@@ -1,15 +1,13 @@
-"""Parse the declaration strictly, returning valid settings or reporting all problems.
-
-``cluster_defaults`` then fills in omitted values from the cluster's own configuration.
-"""
+"""Parse the declaration strictly, returning valid settings or reporting all problems."""
 
 from __future__ import annotations
 
 import dataclasses
 import ipaddress
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
 from metalk8s_expand.cluster.certificates import expiry
 from metalk8s_expand.cluster.certificates.expiry import ExpiryThresholds
@@ -42,6 +40,20 @@ MAX_PARALLEL_LIMIT = 100
 # adds it there at the first connection (accept-new).
 HOST_KEYS_KNOWN = "known"
 HOST_KEYS_ACCEPT_NEW = "accept-new"
+
+
+# The top-level keys that hold one value. ``Settings`` has their defaults.
+_SCALARS: Mapping[str, Callable[[object], object]] = {
+    "max_parallel": scalars.integer(1, MAX_PARALLEL_LIMIT),
+    "deploy_timeout": scalars.integer(1, 86400),
+    "learner_timeout": scalars.integer(300, 86400),
+    "adjust_deployment": scalars.boolean,
+    "canary": scalars.boolean,
+    "ssh_timeout": scalars.integer(1, 600),
+    "ssh_parallel": scalars.integer(1, 256),
+    "host_keys": scalars.one_of(HOST_KEYS_KNOWN, HOST_KEYS_ACCEPT_NEW),
+    "probe_image": scalars.text,
+}
 
 
 @dataclass(frozen=True)
@@ -96,7 +108,6 @@ class Settings:
         return self.defaults.key_directory
 
     def get_skipped_checks(self, name: str) -> frozenset[str]:
-        """Return the preflight checks that this node skips."""
         return frozenset((*self.skip, *self.node_skip.get(name, ())))
 
     def node(self, name: str) -> NodeSpec:
@@ -129,10 +140,7 @@ class Settings:
 
 
 def parse(pillar: object) -> Settings:
-    """Parse the value of the pillar key ``metalk8s_expand``.
-
-    Raises SettingsError that lists all problems.
-    """
+    """Parse the declaration. Raises SettingsError that lists all problems."""
     settings, problems = parse_with_problems(pillar)
     if error := build_pillar_error(problems):
         raise error
@@ -161,10 +169,7 @@ def parse_valid_nodes(pillar: object) -> tuple[Settings, Problems]:
 
 
 def parse_with_problems(pillar: object) -> tuple[Settings, Problems]:
-    """Parse the pillar key ``metalk8s_expand``, and return the settings and all problems found.
-
-    Nothing is raised: invalid values are replaced with defaults.
-    """
+    """Parse the declaration without raising. Invalid values are replaced with defaults."""
     problems: Problems = []
     reader = Reader(pillar, PILLAR, problems)
     defaults = parse_defaults(reader)
@@ -181,30 +186,15 @@ def parse_with_problems(pillar: object) -> tuple[Settings, Problems]:
     skip = parse_skipped_checks(preflight)
     limits = thresholds.parse_thresholds(preflight.section("thresholds"))
     preflight.finish()
+    values: dict[str, Any] = {
+        key: reader.take(key, parser, getattr(Settings, key)) for key, parser in _SCALARS.items()
+    }
     settings = Settings(
+        **values,
         nodes=nodes,
         defaults=defaults,
-        max_parallel=reader.take(
-            "max_parallel", scalars.integer(1, MAX_PARALLEL_LIMIT), Settings.max_parallel
-        ),
-        deploy_timeout=reader.take(
-            "deploy_timeout", scalars.integer(1, 86400), Settings.deploy_timeout
-        ),
-        learner_timeout=reader.take(
-            "learner_timeout", scalars.integer(300, 86400), Settings.learner_timeout
-        ),
-        adjust_deployment=reader.take(
-            "adjust_deployment", scalars.boolean, Settings.adjust_deployment
-        ),
-        canary=reader.take("canary", scalars.boolean, Settings.canary),
-        ssh_timeout=reader.take("ssh_timeout", scalars.integer(1, 600), Settings.ssh_timeout),
-        ssh_parallel=reader.take("ssh_parallel", scalars.integer(1, 256), Settings.ssh_parallel),
-        host_keys=reader.take(
-            "host_keys", scalars.one_of(HOST_KEYS_KNOWN, HOST_KEYS_ACCEPT_NEW), HOST_KEYS_KNOWN
-        ),
         pod_cidr=pod_cidr,
         service_cidr=service_cidr,
-        probe_image=reader.take("probe_image", scalars.text, None),
         skip=skip,
         thresholds=limits,
         node_skip=node_skip,
@@ -236,12 +226,8 @@ def with_node(settings: Settings, name: str, overrides: Mapping[str, object]) ->
         duplicate = InvalidField(f"{PILLAR}:nodes", name, "is declared in the pillar", hint)
         # Do not report missing keys, which the pillar provides. Invalid ones may be typos.
         invalid_arguments = [problem for problem in problems if problem.value is not None]
-        raise_problems(
-            INVALID_ARGUMENTS_MESSAGE,
-            [duplicate, *invalid_arguments],
-            name,
-            code="node-already-declared",
-        )
+        problems = [duplicate, *invalid_arguments]
+        raise_problems(INVALID_ARGUMENTS_MESSAGE, problems, name, code="node-already-declared")
     extended = dataclasses.replace(
         settings,
         nodes={**settings.nodes, name: dataclasses.replace(node, arguments=given)},
@@ -253,10 +239,7 @@ def with_node(settings: Settings, name: str, overrides: Mapping[str, object]) ->
 
 
 def with_max_parallel(settings: Settings, value: object) -> Settings:
-    """Return the settings with ``max_parallel`` set to ``value``, or unchanged if that is None.
-
-    ``value`` is a command-line argument. Raises SettingsError unless it is an integer in range.
-    """
+    """Apply the command-line argument ``max_parallel``, if given. May raise SettingsError."""
     if value is None:
         return settings
     problems: Problems = []
@@ -267,7 +250,6 @@ def with_max_parallel(settings: Settings, value: object) -> Settings:
 
 
 def _parse_networks(reader: Reader) -> tuple[str | None, str | None]:
-    """Return the Pod CIDR and the Service CIDR that the pillar sets, with None for an unset one."""
     pod_cidr = reader.take("pod_cidr", scalars.cidr, None)
     service_cidr = reader.take("service_cidr", scalars.cidr, None)
     if pod_cidr and service_cidr:
@@ -325,13 +307,11 @@ def find_network_problems(settings: Settings, path: str, node: NodeSpec) -> Iter
 def raise_problems(
     message: str, problems: Problems, node: str | None = None, *, code: str | None = None
 ) -> None:
-    """Raise a SettingsError with ``message`` that lists ``problems``, unless there are none."""
     if problems:
         raise SettingsError(message, code=code, node=node, problems=problems, hint=_FIX_HINT)
 
 
 def build_pillar_error(problems: Problems) -> SettingsError | None:
-    """Return the error for these problems in the pillar, or None if there are none."""
     if not problems:
         return None
     message = "the pillar is invalid; nothing was changed"

@@ -20,15 +20,15 @@ from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE, S
 from metalk8s_expand.pillar_guard.isolation import is_guard
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
 from metalk8s_expand.platform.hints import Hint, build_command
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.master import get_pillar_id
 from metalk8s_expand.platform.salt.pillar.compilation import (
     PILLAR_KEY,
+    RUN_KEY,
     compile_pillar,
+    find_pillar_file,
     read_master_pillar,
 )
-from metalk8s_expand.platform.salt.pillar.diagnosis import find_pillar_file
-from metalk8s_expand.platform.salt.pillar.merge import RUN_KEY
 from metalk8s_expand.platform.sanitize import sanitize
 
 log = logging.getLogger(__name__)
@@ -42,11 +42,7 @@ EXT_PILLAR = "metalk8s"
 def read_cluster_configuration(
     opts: Mapping[str, Any], pillar: Mapping[str, Any] | None = None
 ) -> ClusterConfiguration:
-    """Read the cluster's networks, proxies, CA minion and version from this Salt master.
-
-    Only the master's pillar and files are read, not the Kubernetes API. Pass the master's
-    ``pillar`` if it is already compiled.
-    """
+    """Read the master's files, not the API. Pass its ``pillar`` if that is already compiled."""
     pillar_id = get_pillar_id(opts)
     if pillar is None:
         pillar = read_master_pillar(opts)
@@ -56,11 +52,8 @@ def read_cluster_configuration(
     if isinstance(description, Mapping):
         standalone = cluster_values.parse_description(description, pillar_id)
         configuration = configuration.with_fallback(standalone)
-    log.debug(
-        "Read the cluster's configuration: keys %s, %d problems",
-        list(configuration.values),
-        len(configuration.problems),
-    )
+    keys, problems = list(configuration.values), len(configuration.problems)
+    log.debug("Read the cluster's configuration: keys %s, %d problems", keys, problems)
     return configuration
 
 
@@ -78,43 +71,28 @@ def _locate_bootstrap_file(opts: Mapping[str, Any]) -> str:
 
 
 def _read_bootstrap_file(path: str) -> ClusterConfiguration:
-    """Read the cluster's configuration from MetalK8s's BootstrapConfiguration file.
-
-    A missing or empty file gives an empty result. Other failures are listed in its ``problems``.
-    """
+    """A missing or empty file gives an empty result. Other failures become its ``problems``."""
     import yaml
 
     log.debug("Reading the BootstrapConfiguration from %s", sanitize(path))
     try:
         document = yaml.safe_load(Path(path).read_text(encoding="utf-8"))
     except FileNotFoundError:
-        return ClusterConfiguration()
-    except yaml.YAMLError as error:
-        # The parser's own message would quote the line, which may contain a password.
-        mark = getattr(error, "problem_mark", None)
-        location = f" at line {mark.line + 1}" if mark else ""
-        return _describe_unreadable_file(path, f"it is not YAML{location}")
-    except OSError as error:
-        return _describe_unreadable_file(path, error.strerror)
-    except ValueError as error:
-        return _describe_unreadable_file(path, error)
+        document = None
+    except (yaml.YAMLError, OSError, ValueError) as error:
+        reason = getattr(error, "strerror", error)
+        if isinstance(error, yaml.YAMLError):
+            # The parser's own message would quote the line, which may contain a password.
+            mark = getattr(error, "problem_mark", None)
+            reason = f"it is not YAML at line {mark.line + 1}" if mark else "it is not YAML"
+        return ClusterConfiguration.from_problem(f"{path} cannot be read: {sanitize(reason)}")
     if document is None:
         return ClusterConfiguration()
     return cluster_values.parse_bootstrap_file(document, path)
 
 
-def _describe_unreadable_file(path: str, reason: object) -> ClusterConfiguration:
-    return ClusterConfiguration(
-        problems=(to_problem(f"{path} cannot be read: {sanitize(reason)}"),)
-    )
-
-
 def read_raw_declaration(opts: Mapping[str, Any]) -> tuple[Settings, dict[str, Any]]:
-    """Return the parsed pillar key ``metalk8s_expand``, and each node's unparsed entry by name.
-
-    Omitted values are not filled in from the cluster. Raises SettingsError if the key is missing or
-    invalid.
-    """
+    """Return the declaration without the cluster's defaults, and each node's unparsed entry."""
     pillar = read_master_pillar(opts)
     declared = _parse_declaration(pillar, opts)
     entries = (pillar[PILLAR_KEY] or {}).get("nodes") or {}
@@ -124,11 +102,7 @@ def read_raw_declaration(opts: Mapping[str, Any]) -> tuple[Settings, dict[str, A
 def read_valid_declaration(
     opts: Mapping[str, Any], master_id: str | None = None
 ) -> tuple[Settings, Mapping[str, Any], SettingsError | None]:
-    """Read the pillar key ``metalk8s_expand``, leaving out invalid nodes instead of raising.
-
-    Return the settings, the master's whole pillar, and the error from rendering or parsing it (None
-    if there is none). This is for commands that must work despite a mistake in the pillar.
-    """
+    """Return the valid nodes' settings, the whole pillar, and any error instead of raising it."""
     compiled = compile_pillar(opts, master_id)
     valid, problems = settings.parse_valid_nodes(compiled.data.get(PILLAR_KEY))
     return valid, compiled.data, compiled.error or settings.build_pillar_error(problems)
@@ -168,7 +142,6 @@ def reject_ambiguous_label(opts: Mapping[str, Any], label: object) -> None:
 
 
 def build_missing_declaration_error(opts: Mapping[str, Any]) -> SettingsError:
-    """Return the error to raise if the master's pillar lacks the key ``metalk8s_expand``."""
     return SettingsError(
         f"the pillar of {get_pillar_id(opts)} has no key {PILLAR_KEY}",
         code="declaration-missing",
@@ -192,12 +165,7 @@ def describe_empty_declaration(opts: Mapping[str, Any]) -> Problem:
 def read_complete_declaration(
     opts: Mapping[str, Any], read_version: Callable[[], SourcedValue | None]
 ) -> Settings:
-    """Return the settings under the pillar key ``metalk8s_expand``, with the cluster's defaults.
-
-    An omitted version or network is filled in from the cluster's own configuration.
-    ``read_version`` gets the cluster's version from the API. Raises SettingsError if the key is
-    missing, is invalid or contradicts the cluster.
-    """
+    """Raises SettingsError if the declaration is missing, invalid or contradicts the cluster."""
     pillar = read_master_pillar(opts)
     declared = _parse_declaration(pillar, opts)
     cluster = read_cluster_configuration(opts, pillar)

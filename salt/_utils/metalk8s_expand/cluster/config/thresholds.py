@@ -14,11 +14,7 @@ MAX_SIZE = 1_000_000_000
 
 
 def _define_threshold(default: int, minimum: int, maximum: int, description: str) -> int:
-    """Return a dataclass field for a number that the pillar may set within this range.
-
-    ``description`` is the text for the generated documentation. The result is annotated as ``int``,
-    the type of the attribute, so that type checkers accept it as the attribute's default.
-    """
+    """Return a field with a range, and a description for the generated documentation."""
     return field(
         default=default, metadata={"range": (minimum, maximum), "description": description}
     )
@@ -27,10 +23,7 @@ def _define_threshold(default: int, minimum: int, maximum: int, description: str
 def _define_role_threshold(
     defaults: Mapping[str, int], minimum: int, maximum: int, description: str
 ) -> Mapping[str, int]:
-    """Return a dataclass field for a threshold that has one number per node role.
-
-    A node with several roles must meet the largest of their numbers.
-    """
+    """A node with several roles must meet the largest of their numbers."""
     return field(
         default_factory=lambda: dict(defaults),
         metadata={"range": (minimum, maximum), "description": description},
@@ -136,26 +129,19 @@ def parse_thresholds(reader: Reader) -> Thresholds:
     return thresholds
 
 
-def _validate_consistency(thresholds: Thresholds, reader: Reader) -> None:
-    """Record a problem for thresholds that contradict each other."""
-    if thresholds.fsync_error_ms < thresholds.fsync_warning_ms:
-        reader.add_problem(
-            reader.get_path("fsync_error_ms"),
-            thresholds.fsync_error_ms,
-            "is smaller than fsync_warning_ms",
-            f"write at least {thresholds.fsync_warning_ms}, the value of fsync_warning_ms",
-        )
+def _validate_consistency(limits: Thresholds, reader: Reader) -> None:
+    def reject(key: str, message: str, hint: str) -> None:
+        reader.add_problem(reader.get_path(key), getattr(limits, key), message, hint)
+
+    if limits.fsync_error_ms < limits.fsync_warning_ms:
+        hint = f"write at least {limits.fsync_warning_ms}, the value of fsync_warning_ms"
+        reject("fsync_error_ms", "is smaller than fsync_warning_ms", hint)
     # The facts script on the host must stop waiting for connections early enough to send
     # its response within ``probe_timeout_s``.
     for key in ("connect_timeout_s", "etcd_window_s"):
-        timeout_s = getattr(thresholds, key)
-        if timeout_s >= thresholds.probe_timeout_s:
-            reader.add_problem(
-                reader.get_path(key),
-                timeout_s,
-                "is not shorter than probe_timeout_s",
-                f"write less than {thresholds.probe_timeout_s}, the value of probe_timeout_s",
-            )
+        if getattr(limits, key) >= limits.probe_timeout_s:
+            hint = f"write less than {limits.probe_timeout_s}, the value of probe_timeout_s"
+            reject(key, "is not shorter than probe_timeout_s", hint)
 
 
 def get_largest(by_role: Mapping[str, int], roles: Iterable[str]) -> int:

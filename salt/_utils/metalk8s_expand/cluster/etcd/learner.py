@@ -28,11 +28,7 @@ GUARD_HINT = "fix these problems with etcd, then run the same command again"
 def try_add(
     etcd: Etcd, name: str, peer_url: str, before_change: Callable[[], object]
 ) -> bool | Pending:
-    """Make one attempt to add an etcd learner at this peer URL.
-
-    Return True if the learner was added or a member already has this peer URL. Return ``Pending``
-    with the reasons if the change would risk quorum or etcd rejects it; the caller should retry.
-    """
+    """Return True once a member has this peer URL, or ``Pending`` if it cannot be added yet."""
     members = etcd.members()
     if find_by_peer_url(members, peer_url) is not None:
         return True

@@ -54,7 +54,6 @@ class Member:
     error: str | None = None
     # Empty if the member has never started.
     client_url: str = ""
-    # Whether the member is the leader.
     is_leader: bool = False
     # The size of the database on disk, in bytes.
     db_size: int | None = None
@@ -77,7 +76,6 @@ class Member:
 
     @property
     def display_name(self) -> str:
-        """The member's name, ID and peer URLs, for use in messages."""
         name = self.name or "unnamed"
         peer_urls = ", ".join(self.peer_urls) or "no peer URL"
         return f"{name} ({self.id:x}, {peer_urls})"
@@ -98,9 +96,6 @@ def find_by_peer_url(members: Iterable[Member], url: str) -> Member | None:
 
 def find_by_node(members: Sequence[Member], name: str, addresses: NodeAddresses) -> Member | None:
     """Return the etcd member that belongs to the node ``name``, or None.
-
-    ``addresses`` maps each node's name to its address in the pillar (the declared address),
-    followed by the addresses that its kubelet reports.
 
     Members are matched mainly by peer URL, because a member can have any name and has none until it
     starts. Addresses can be wrong too: an operator may mistype one or rename a node in the pillar,
@@ -192,10 +187,7 @@ def find_unclaimed(members: Iterable[Member], addresses: NodeAddresses) -> list[
 
 
 def _find_confirmed_owner(member: Member, addresses: NodeAddresses) -> str | None:
-    """Return the name of the node that certainly runs this etcd member, or None.
-
-    That is the node with the member's name, provided its kubelet reports the member's address.
-    """
+    """Return the node with the member's name, if its kubelet reports the member's address."""
     # Skip the first entry, which comes from the pillar and not from the kubelet.
     reported_addresses = addresses.get(member.name, ())[1:]
     if any(format_peer_url(address) in member.peer_urls for address in reported_addresses):

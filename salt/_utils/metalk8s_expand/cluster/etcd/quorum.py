@@ -55,12 +55,7 @@ class FaultTolerance(TypedDict):
 
 
 def format_replace_commands(name: str, add_command: Command | None = None) -> Command:
-    """Return the shell commands that replace a node's etcd member, for use in error messages.
-
-    The commands remove the node and then add it again. By default, the second command is
-    ``expand``, which can add only nodes that are listed in the pillar. For any other node, pass the
-    command line that adds it as ``add_command``.
-    """
+    """Return the commands that remove and add a node. An undeclared one needs ``add_command``."""
     add_command = add_command or build_command("expand", name)
     return chain_commands(build_command("remove_node", name), add_command)
 
@@ -194,7 +189,6 @@ def can_remove_node(members: Sequence[Member], member: Member) -> bool:
 
 
 def find_restart_problems(members: Sequence[Member], member: Member) -> list[Problem]:
-    """Return a message if etcd would lose quorum while this member restarts, or else nothing."""
     healthy_voters = list_healthy_voters(members)
     voters = len(list_voters(members))
     needed = compute_quorum(voters)
@@ -211,11 +205,7 @@ def find_restart_problems(members: Sequence[Member], member: Member) -> list[Pro
 
 
 def find_cluster_problems(members: Sequence[Member]) -> list[Problem]:
-    """Return a message for each condition that makes any change to etcd's membership unsafe.
-
-    These are an etcd alarm, a member list without voters, and members that report different cluster
-    IDs.
-    """
+    """Check for what makes any change to etcd's membership unsafe."""
     return find_alarm_problems(members) + find_identity_problems(members)
 
 
@@ -372,7 +362,6 @@ def _find_shrink_problems(
 def _find_unfinished_additions(
     members: Sequence[Member], candidates: Iterable[Member]
 ) -> list[Problem]:
-    """Return a message for each candidate that is still a learner or has never started."""
     problems = []
     for member in filter(_is_joining, candidates):
         kind = "a learner" if member.learner else "an unstarted member"
@@ -417,7 +406,6 @@ def _find_duplicates(members: Sequence[Member], name: str, peer_url: str) -> lis
 
 
 def _is_joining(member: Member) -> bool:
-    """Return whether the member is a learner or has never started."""
     return member.learner or not member.name
 
 

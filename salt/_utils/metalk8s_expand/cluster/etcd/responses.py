@@ -74,7 +74,6 @@ class MemberList:
 
 
 def quote(value: object) -> str:
-    """Escape and truncate a value from etcd so that it is safe to include in a message."""
     return sanitize(value, MAX_QUOTED_LENGTH)
 
 
@@ -85,16 +84,8 @@ def parse_member_list(response: Response) -> MemberList:
     return MemberList(int(header.get("cluster_id", 0)), members)
 
 
-def parse_added_member_id(response: Response) -> int:
-    return int(response["member"]["ID"])
-
-
 def parse_cluster_id(response: Response) -> int:
     return int(response["header"]["cluster_id"])
-
-
-def parse_version(response: Response) -> str:
-    return str(response["version"])
 
 
 def parse_leader_id(status: Response) -> int:

@@ -9,9 +9,11 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.hosts import store
+from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.sanitize import sanitize
+
+KIND: cache.RecordKind = "abandoned-hosts"
 
 
 class AbandonedHost(NamedTuple):
@@ -21,12 +23,12 @@ class AbandonedHost(NamedTuple):
 
 
 def list_names(cluster: ClusterContext) -> set[str]:
-    return store.list_names(cluster.opts, store.ABANDONED)
+    return cache.list_records(cluster.opts, KIND)
 
 
 def read(cluster: ClusterContext, name: str) -> list[AbandonedHost]:
     """Return the abandoned hosts of a node. A damaged record has none."""
-    record = store.read(cluster.opts, store.ABANDONED, name) or {}
+    record = cache.load_record(cluster.opts, KIND, name) or {}
     try:
         return [
             AbandonedHost(sanitize(host["address"]), str(host["key"])) for host in record["hosts"]
@@ -56,4 +58,4 @@ def _read_fingerprint(cluster: ClusterContext, name: str) -> str:
 
 
 def _write(cluster: ClusterContext, name: str, hosts: Sequence[AbandonedHost]) -> None:
-    store.write(cluster.opts, store.ABANDONED, name, {"hosts": [host._asdict() for host in hosts]})
+    cache.save_record(cluster.opts, KIND, name, {"hosts": [host._asdict() for host in hosts]})

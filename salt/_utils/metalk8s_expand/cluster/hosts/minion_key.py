@@ -53,10 +53,7 @@ CONNECTION_HINT = Hint(
 
 
 def read_fingerprint(ssh: SshClient, target: Target) -> str:
-    """Read the minion's public key over SSH and return its fingerprint.
-
-    Raises UnreachableError if the key cannot be read.
-    """
+    """Read the minion's public key over SSH and return its fingerprint."""
     result = ssh.run(target, ["cat", PUBLIC_KEY_PATH])
     if result.returncode or not result.stdout.strip():
         reason = result.stderr.strip() or f"{PUBLIC_KEY_PATH} is empty"
@@ -74,10 +71,7 @@ def read_fingerprint(ssh: SshClient, target: Target) -> str:
 
 
 def predict_change(keys: Keys, name: str) -> str | None:
-    """Describe what accepting this minion's key would change, for a state run with test=True.
-
-    Return None if the master has already accepted a key for this name.
-    """
+    """Describe what accepting this minion's key would change, for a state run with test=True."""
     if keys.is_accepted(name):
         return None
     return "the key will be accepted if its fingerprint matches the key on the host, read over SSH"
@@ -150,11 +144,9 @@ def preaccept(keys: Keys, name: str, public_key: str) -> bool:
             f"the minion's key is in {directory} and not accepted",
             code="minion-key-rejected",
             node=name,
-            hint=(
-                Hint(
-                    "find out why the key was rejected or denied, then delete it on the master: ",
-                    Command(f"salt-key --delete {name}"),
-                )
+            hint=Hint(
+                "find out why the key was rejected or denied, then delete it on the master: ",
+                Command(f"salt-key --delete {name}"),
             ),
             log="/var/log/salt/master",
         )
@@ -166,46 +158,33 @@ def preaccept(keys: Keys, name: str, public_key: str) -> bool:
 def wait_for_response(
     keys: Keys, minions: Minions, name: str, public_key: str, clock: Clock
 ) -> None:
-    """Wait until the minion responds, accepting its key again if it reverts to pending.
-
-    Raises DeployError after ``RESPONSE_TIMEOUT_S``.
-    """
-    wait = Wait(
-        "the minion to respond",
-        RESPONSE_TIMEOUT_S,
-        interval=0.2,
-        node=name,
-        hint=CONNECTION_HINT,
-        log=LOG_LOCATION,
-        error=DeployError,
-        code="minion-unresponsive",
-    )
+    """Wait until the minion responds, accepting its key again if it reverts to pending."""
+    wait = _build_response_wait(name, RESPONSE_TIMEOUT_S, 0.2, CONNECTION_HINT)
     fingerprint = compute_fingerprint(public_key)
     ping = RepeatedJob(minions, clock, PING)
     retry_until(wait, lambda: _accept_and_ping(keys, ping, name, fingerprint), clock)
 
 
-def reconnect(
-    keys: Keys, minions: Minions, ssh: SshClient, target: Target, clock: Clock
-) -> Task[None]:
-    """Restart the minion, accept its key if it matches the host's, and poll until it responds.
-
-    The restart makes a minion whose key was deleted send it again.
-
-    Raises ConflictError if the key on the master is not the host's, and DeployError if the minion
-    cannot be started or does not respond.
-    """
-    restart(ssh, target)
-    wait = Wait(
+def _build_response_wait(name: str, timeout: float, interval: float, hint: Hint) -> Wait:
+    return Wait(
         "the minion to respond",
-        RECONNECT_TIMEOUT_S,
-        interval=2.0,
-        node=target.name,
-        hint=_format_redeploy_hint(target.name),
+        timeout,
+        interval,
+        node=name,
+        hint=hint,
         log=LOG_LOCATION,
         error=DeployError,
         code="minion-unresponsive",
     )
+
+
+def reconnect(
+    keys: Keys, minions: Minions, ssh: SshClient, target: Target, clock: Clock
+) -> Task[None]:
+    """Restart the minion, so that it sends a deleted key again. Accept that if it is the host's."""
+    restart(ssh, target)
+    hint = _format_redeploy_hint(target.name)
+    wait = _build_response_wait(target.name, RECONNECT_TIMEOUT_S, 2.0, hint)
     ping = RepeatedJob(minions, clock, PING)
 
     def attempt() -> Pending | None:
@@ -218,10 +197,7 @@ def reconnect(
 
 
 def restart(ssh: SshClient, target: Target) -> None:
-    """Start or restart the minion over SSH.
-
-    Raises DeployError if the command fails, for example because the minion is not installed.
-    """
+    """Start or restart the minion over SSH."""
     log.debug("minion %s: restarting it over SSH", target.name)
     result = ssh.run(target, RESTART_COMMAND)
     if result.returncode:
@@ -242,9 +218,8 @@ def _wait_for_key(keys: Keys, ssh: SshClient, target: Target, wait: Wait, clock:
     """
 
     def check_key() -> list[Problem]:
-        return (
-            [] if keys.public_key(target.name) else [to_problem("no key of this name has arrived")]
-        )
+        has_arrived = keys.public_key(target.name)
+        return [] if has_arrived else [to_problem("no key of this name has arrived")]
 
     before_restart = replace(wait, timeout=min(KEY_ARRIVAL_TIMEOUT_S, wait.timeout))
     after_restart = replace(wait, timeout=max(0.0, wait.timeout - KEY_ARRIVAL_TIMEOUT_S))
@@ -293,16 +268,9 @@ def _accept_and_ping(keys: Keys, ping: RepeatedJob, name: str, fingerprint: str)
         log.debug("minion %s: accepting its pending key", name)
         is_accepted = keys.accept(name)
     if not is_accepted:
-        return Pending(
-            [
-                to_problem(
-                    Hint(
-                        f"its key is in {directory} and not accepted; show it with: ",
-                        Command(f"salt-key --print {name}"),
-                    )
-                )
-            ]
-        )
+        command = Command(f"salt-key --print {name}")
+        message = Hint(f"its key is in {directory} and not accepted; show it with: ", command)
+        return Pending([to_problem(message)])
     returns = ping.read_late_returns([name]) or ping.send([name])
     if name not in returns or returns[name].value is not True:
         return Pending([to_problem("the minion does not respond to test.ping")])
@@ -310,12 +278,7 @@ def _accept_and_ping(keys: Keys, ping: RepeatedJob, name: str, fingerprint: str)
 
 
 def _verify_stored_key(keys: Keys, name: str, host_fingerprint: str) -> str:
-    """Raise ConflictError if the master's key for this minion differs from the one on the host.
-
-    Otherwise, return the key's state as the name of the directory in which Salt keeps it, such as
-    ``minions`` (accepted) or ``minions_pre`` (pending). If the master has no key, return the text
-    "no directory", which callers insert into the message "its key is in ...".
-    """
+    """Return the directory of the master's key, or raise ConflictError if it is not the host's."""
     directory, public_key = keys.public_key(name) or ("no directory", "")
     stored_fingerprint = compute_fingerprint(public_key)
     if not public_key or stored_fingerprint == host_fingerprint:
@@ -325,13 +288,11 @@ def _verify_stored_key(keys: Keys, name: str, host_fingerprint: str) -> str:
         f" {host_fingerprint} over SSH",
         code="minion-key-mismatch",
         node=name,
-        hint=(
-            Hint(
-                "if the host was reinstalled, delete the old key on the master: ",
-                Command(f"salt-key --delete {name}"),
-                "; then run the same command again; otherwise find out which other machine"
-                " uses this minion ID",
-            )
+        hint=Hint(
+            "if the host was reinstalled, delete the old key on the master: ",
+            Command(f"salt-key --delete {name}"),
+            "; then run the same command again; otherwise find out which other machine"
+            " uses this minion ID",
         ),
         log="/var/log/salt/master",
     )

@@ -12,23 +12,26 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.hosts import store, undeclared_nodes
+from metalk8s_expand.cluster.hosts import undeclared_nodes
 from metalk8s_expand.cluster.nodes.health import is_deployed
 from metalk8s_expand.cluster.nodes.preparation import Preparation
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
+
+KIND: cache.RecordKind = "prepared-hosts"
 
 
 def list_names(cluster: ClusterContext) -> set[str]:
     """Return the names of the hosts that have a record, whether it is complete or not."""
-    return store.list_names(cluster.opts, store.PREPARED)
+    return cache.list_records(cluster.opts, KIND)
 
 
 def has_record(cluster: ClusterContext, name: str) -> bool:
-    return store.locate(cluster.opts, store.PREPARED, name).exists()
+    return cache.locate_record(cluster.opts, KIND, name).exists()
 
 
 def read(
@@ -49,7 +52,7 @@ def read(
         return {}
     keys = _read_fingerprints(cluster, set(waiting) - {removed})
     return {
-        name: _parse(store.read(cluster.opts, store.PREPARED, name) or {}, keys.get(name))
+        name: _parse(cache.load_record(cluster.opts, KIND, name) or {}, keys.get(name))
         for name in waiting
     }
 
@@ -68,7 +71,7 @@ def mark_finished(cluster: ClusterContext, node: NodeSpec) -> None:
 def forget(cluster: ClusterContext, name: str, keeps_contact: bool = False) -> None:
     """Delete the record of a host, if it has one, and the SSH settings that were saved with it."""
     with _explain_failure(cluster, name), suppress(FileNotFoundError):
-        store.locate(cluster.opts, store.PREPARED, name).unlink()
+        cache.locate_record(cluster.opts, KIND, name).unlink()
         if not keeps_contact:
             undeclared_nodes.delete_manifest(cluster.opts, name)
 
@@ -105,7 +108,7 @@ def _parse(record: Mapping[str, Any], accepted_key: str | None) -> Preparation:
 def _write(cluster: ClusterContext, node: NodeSpec, key: str | None) -> None:
     record = {"version": node.version, "roles": node.roles, "address": node.address, "key": key}
     with _explain_failure(cluster, node.name):
-        store.write(cluster.opts, store.PREPARED, node.name, record)
+        cache.save_record(cluster.opts, KIND, node.name, record)
 
 
 @contextmanager
@@ -113,7 +116,7 @@ def _explain_failure(cluster: ClusterContext, name: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        directory = store.locate(cluster.opts, store.PREPARED, name).parent
+        directory = cache.locate_record(cluster.opts, KIND, name).parent
         raise DeployError(
             f"cannot update the record of its preparation: {error.strerror}",
             code="preparation-not-recorded",

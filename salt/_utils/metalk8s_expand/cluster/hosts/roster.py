@@ -34,8 +34,8 @@ from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.remote.reset_host import THIN_DIRECTORY
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.platform.salt.pillar.compilation import read_declared_pillar
-from metalk8s_expand.platform.ssh.host_keys import DECLARED_ALIAS_PREFIX
-from metalk8s_expand.platform.ssh.known_hosts import (
+from metalk8s_expand.platform.ssh.host_keys import (
+    DECLARED_ALIAS_PREFIX,
     SYSTEM_KNOWN_HOSTS,
     KnownHosts,
     read_known_hosts,
@@ -114,7 +114,8 @@ def resolve_targets(
     for problem in problems:
         log.warning("%s", problem)
     names = salt_targets.list_literal_names(tgt, tgt_type)
-    target_problems = [problem for problem in problems if _parse_node_name(problem.path) in names]
+    # Their paths have the form metalk8s_expand:nodes:NAME:KEY.
+    target_problems = [each for each in problems if set(each.path.split(":")[2:3]) & set(names)]
     settings.raise_problems(
         "the declaration of this node is invalid", target_problems, ", ".join(names)
     )
@@ -129,13 +130,7 @@ def match_targets(
     tgt_type: str,
     shared: RosterSettings,
 ) -> dict[str, Target]:
-    """Return the hosts that a Salt target matches, by node name.
-
-    ``declared`` is the parsed ``metalk8s_expand`` pillar, and ``shared`` holds the SSH settings
-    that all hosts share. ``connect`` creates a Kubernetes client, and is called only if Node
-    objects are needed. Raises SettingsError if a node that is targeted by its exact name does not
-    exist or has invalid SSH settings.
-    """
+    """Return the hosts that a Salt target matches. ``connect`` is called only to read Nodes."""
     literal_names = salt_targets.list_literal_names(tgt, tgt_type)
     nodes = {get_name(obj): obj for obj in _fetch_nodes(connect, declared, literal_names)}
     roles_by_node = {name: roles.parse_roles(get_labels(obj)) for name, obj in nodes.items()}
@@ -159,12 +154,7 @@ def match_targets(
 def _fetch_nodes(
     connect: Callable[[], Kube], declared: Settings, literal_names: Sequence[str]
 ) -> list[NodeObject]:
-    """Fetch the Node objects that are needed to resolve a Salt target, with at most one query.
-
-    ``literal_names`` are the exact names in the target, and empty for a pattern. Nothing is fetched
-    if all of them are in the pillar. If just one is not, only that Node is fetched. Otherwise all
-    Nodes are listed.
-    """
+    """Make at most one request. ``literal_names`` is empty for a pattern."""
     undeclared = [name for name in literal_names if name not in declared.nodes]
     if literal_names and not undeclared:
         return []
@@ -194,14 +184,7 @@ def _resolve_ssh(
     return ssh_annotations.parse_annotations(name, annotations, key_directory)
 
 
-def _parse_node_name(pillar_path: str) -> str | None:
-    """Return NAME from a pillar path of the form ``metalk8s_expand:nodes:NAME:KEY``."""
-    parts = pillar_path.split(":")
-    return parts[2] if len(parts) > 2 else None
-
-
 def build_settings(opts: Mapping[str, Any], declared: Settings) -> RosterSettings:
-    """Build the shared roster settings from the master's configuration and the pillar."""
     known_hosts = opts.get("known_hosts_file") or f"{declared.key_directory}/{KNOWN_HOSTS}"
     nodegroups = dict(opts.get("nodegroups") or {})
     nodegroups.update(opts.get("ssh_list_nodegroups") or {})

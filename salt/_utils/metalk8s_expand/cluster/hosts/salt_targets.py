@@ -22,10 +22,7 @@ RolesByNode: TypeAlias = Mapping[str, tuple[str, ...]]
 
 
 def list_literal_names(tgt: TargetExpression, tgt_type: str) -> tuple[str, ...]:
-    """Return the exact node names in a Salt target, such as ``("a", "b")`` for the list "a,b".
-
-    The result is empty for a glob with wildcards, a regular expression or a nodegroup.
-    """
+    """Return the exact node names in a Salt target. A pattern or a nodegroup has none."""
     if tgt_type == "list":
         return tuple(dict.fromkeys(_split_names(tgt)))
     if tgt_type == "glob" and isinstance(tgt, str) and not _GLOB_CHARACTERS.search(tgt):
@@ -98,7 +95,6 @@ def _resolve_nodegroup(
 
 
 def _split_names(target: TargetExpression) -> list[str]:
-    """Return the non-empty names in a list or a comma-separated string."""
     entries = target.split(",") if isinstance(target, str) else target
     names = (str(entry).strip() for entry in entries)
     return [name for name in names if name]

@@ -16,15 +16,17 @@ from typing import Any, cast
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.hosts import store
 from metalk8s_expand.cluster.nodes import manifest, roles, ssh_annotations
 from metalk8s_expand.cluster.nodes.manifest import infer_spec
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing import scalars
+from metalk8s_expand.platform.salt import cache
 
 log = logging.getLogger(__name__)
+
+KIND: cache.RecordKind = "former-hosts"
 
 
 def find_nodes(
@@ -53,21 +55,16 @@ def find_nodes(
 
 
 def save_manifest(opts: Mapping[str, Any], node: NodeSpec) -> None:
-    """Save the Node manifest of ``node``, which includes its SSH settings, in the master's cache.
-
-    This allows the host to be reached and reset after its Node has been deleted. A failure is only
-    logged: the operator can still supply the address by adding the node to the pillar.
-    """
+    """A failure is only logged: the operator can still declare the node with its address."""
     try:
-        store.write(opts, store.FORMER, node.name, manifest.build_manifest(node))
+        cache.save_record(opts, KIND, node.name, manifest.build_manifest(node))
     except OSError as error:
         path = locate_manifest(opts, node.name)
         log.warning("the address of %s was not saved in %s: %s", node.name, path, error.strerror)
 
 
 def load_manifest(opts: Mapping[str, Any], name: str) -> NodeObject | None:
-    """Return the manifest that was saved when this node's Node was deleted, or None."""
-    return cast("NodeObject | None", store.read(opts, store.FORMER, name))
+    return cast("NodeObject | None", cache.load_record(opts, KIND, name))
 
 
 def delete_manifest(opts: Mapping[str, Any], name: str) -> None:
@@ -77,8 +74,7 @@ def delete_manifest(opts: Mapping[str, Any], name: str) -> None:
 
 
 def locate_manifest(opts: Mapping[str, Any], name: str) -> Path:
-    """Return the path in the master's cache for a deleted Node's manifest. It may not exist."""
-    return store.locate(opts, store.FORMER, name)
+    return cache.locate_record(opts, KIND, name)
 
 
 def describe_node(node_obj: NodeObject, declared: Settings) -> NodeSpec:

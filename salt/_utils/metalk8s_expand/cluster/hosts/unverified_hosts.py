@@ -33,15 +33,12 @@ def find_warnings(
     names = _list_unknown(nodes, shared)
     if not names:
         return []
-    return [
-        to_problem(
-            Hint(
-                f"nothing verifies the SSH host key of {format_names(names)}: it is not in"
-                f" {shared.known_hosts}, and the pillar has host_keys: {HOST_KEYS_ACCEPT_NEW}. ",
-                _advise_declaring(names),
-            )
-        )
-    ]
+    message = Hint(
+        f"nothing verifies the SSH host key of {format_names(names)}: it is not in"
+        f" {shared.known_hosts}, and the pillar has host_keys: {HOST_KEYS_ACCEPT_NEW}. ",
+        _advise_declaring(names),
+    )
+    return [to_problem(message)]
 
 
 def predict_rejections(

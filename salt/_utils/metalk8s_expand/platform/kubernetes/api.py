@@ -15,16 +15,18 @@ import ssl
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import urlencode, urlsplit
 
 from metalk8s_expand.platform.errors import ConflictError, UnreachableError
 from metalk8s_expand.platform.kubernetes import diagnosis
-from metalk8s_expand.platform.kubernetes.credentials import KubeCredentials
-from metalk8s_expand.platform.kubernetes.diagnosis import ApiDiagnoser, Diagnosis
+from metalk8s_expand.platform.kubernetes.diagnosis import ApiDiagnoser
 from metalk8s_expand.platform.kubernetes.metadata import FIELD_MANAGER
 from metalk8s_expand.platform.kubernetes.repairs import Repairs
 from metalk8s_expand.platform.sanitize import quote_error, sanitize
+
+if TYPE_CHECKING:
+    from metalk8s_expand.platform.kubernetes.retries import RequestKind
 
 log = logging.getLogger(__name__)
 
@@ -66,15 +68,6 @@ class KubeApi:
         timeout: float,
         diagnoser: ApiDiagnoser | None = None,
     ) -> None:
-        # Imported late so that commands without an API client do not pay for loading urllib3.
-        from metalk8s_expand.platform.kubernetes.retries import (
-            MAX_BUSY_RETRIES,
-            MAX_CONNECTION_RETRIES,
-            BoundedRetry,
-            ReadRetry,
-            WriteRetry,
-            build_retries,
-        )
 
         self.url = url.rstrip("/")
         self._diagnoser = diagnoser or ApiDiagnoser(self.url)
@@ -84,13 +77,6 @@ class KubeApi:
         self._pool = pool
         self._headers = {"Accept": "application/json", **headers}
         self._timeout = timeout
-        self._read_retries = build_retries(ReadRetry, MAX_CONNECTION_RETRIES, MAX_BUSY_RETRIES)
-        # If the response to a write is lost, the write may or may not have been applied.
-        self._write_retries = build_retries(WriteRetry, 0, MAX_BUSY_RETRIES)
-        # An error status from a health endpoint is a valid result.
-        self._probe_retries = build_retries(BoundedRetry, MAX_CONNECTION_RETRIES, 0)
-        # An eviction that a disruption budget blocks gets a 429, which must not be retried.
-        self._no_retries = build_retries(BoundedRetry, 0, 0)
         # The (method, path) pairs that have succeeded before. A 403 for one of them is treated as
         # temporary; see ``request``.
         self._allowed: set[tuple[str, str]] = set()
@@ -153,8 +139,8 @@ class KubeApi:
         }
         pool = api.rest_client.pool_manager.connection_from_url(configuration.host)
         log.debug("Kubernetes API: using the kubeconfig %s", sanitize(path))
-        credentials = KubeCredentials(path, configuration.cert_file or "", authority, bool(headers))
-        diagnoser = ApiDiagnoser(configuration.host, credentials, repairs)
+        certificate = configuration.cert_file or ""
+        diagnoser = ApiDiagnoser(configuration.host, repairs, certificate, authority, bool(headers))
         return cls(configuration.host, pool, headers, timeout, diagnoser)
 
     def request(
@@ -172,8 +158,8 @@ class KubeApi:
         ``retry`` set to False. A 403 is retryable if the same request succeeded before, because
         a starting API server serves requests before it has loaded the RBAC roles.
         """
-        retries = self._read_retries if method == "GET" else self._write_retries
-        response = self._send(method, path, body, query, content_type, retries)
+        kind: RequestKind = "read" if method == "GET" else "write"
+        response = self._send(kind, method, path, body, query, content_type)
         if response.status == 404:
             return None
         if response.status < 400:
@@ -189,11 +175,9 @@ class KubeApi:
         was_allowed = response.status == 403 and (method, path) in self._allowed
         error_class = _Expired if response.status == 410 else UnreachableError
         problem = self._diagnoser.diagnose_status(response.status, reason)
+        outcome = f"{method} {path} at {self.url} returned status {response.status}: {reason}"
         raise error_class(
-            _format_failure(
-                f"{method} {path} at {self.url} returned status {response.status}: {reason}",
-                problem,
-            ),
+            problem.explain(outcome),
             code="api-forbidden" if response.status == 403 else "api-error",
             cause=problem.cause,
             retry=response.status >= 500 or response.status in TRANSIENT_STATUSES or was_allowed,
@@ -210,7 +194,7 @@ class KubeApi:
 
     def get_text(self, path: str) -> tuple[int, str]:
         """Return the status and body of a GET request to a health endpoint."""
-        response = self._send("GET", path, None, None, "application/json", self._probe_retries)
+        response = self._send("probe", "GET", path)
         return response.status, response.data.decode("utf-8", "replace")
 
     def request_status(
@@ -221,33 +205,24 @@ class KubeApi:
         query: Mapping[str, str] | None = None,
         timeout: float | None = None,
     ) -> tuple[int, str]:
-        """Send a request without retries, and return its HTTP status code and the API's message.
+        """Send a request once, and return any status with the API's message.
 
-        Unlike ``request``, this does not raise for an error status, so the caller can handle each
-        status differently, such as the 429 for an eviction that a disruption budget blocks.
+        An eviction that a disruption budget blocks gets a 429, which must not be retried.
         """
-        response = self._send(
-            method, path, body, query, "application/json", self._no_retries, timeout
-        )
+        response = self._send("once", method, path, body, query, timeout=timeout)
         return response.status, _parse_status_message(response.data)
 
     def get(self, path: str) -> JsonObject | None:
-        """Return the object at this API path, or None if it does not exist."""
         return self.request("GET", path)
 
     def create(self, path: str, body: Mapping[str, Any]) -> JsonObject:
-        """Create an object and return it as the API stored it."""
         return self.request("POST", path, body) or {}
 
     def merge_patch(self, path: str, patch: Mapping[str, Any]) -> JsonObject | None:
-        """Apply a JSON merge patch and return the object, or None when it does not exist."""
         return self.request("PATCH", path, patch, content_type=MERGE_PATCH)
 
     def json_patch(self, path: str, patch: Sequence[Mapping[str, Any]]) -> JsonObject | None:
-        """Apply a JSON Patch and return the object, or None when it does not exist.
-
-        Raises ConflictError if a ``test`` operation of the patch fails.
-        """
+        """Raises ConflictError if a ``test`` operation of the patch fails."""
         return self.request("PATCH", path, list(patch), content_type=JSON_PATCH)
 
     def list_all(
@@ -286,26 +261,33 @@ class KubeApi:
 
     def _send(
         self,
+        kind: RequestKind,
         method: str,
         path: str,
-        body: Any,
-        query: Mapping[str, str] | None,
-        content_type: str,
-        retries: Any,
+        body: Any = None,
+        query: Mapping[str, str] | None = None,
+        content_type: str = "application/json",
         timeout: float | None = None,
     ) -> Any:
-        """Send a request and return urllib3's response, whatever its status."""
+        """Return urllib3's response, whatever its status."""
+        # Imported late so that commands without an API client do not pay for loading urllib3.
         import urllib3
 
+        from metalk8s_expand.platform.kubernetes.retries import build_retries
+
+        # The API records this name as the manager of each field that we write.
+        manager = FIELD_MANAGER if method in ("POST", "PUT", "PATCH") else ""
+        parameters = {"fieldManager": manager, **(query or {})}
+        encoded = urlencode({key: value for key, value in parameters.items() if value})
         started = time.monotonic()
         try:
             response = self._pool.urlopen(
                 method,
-                self._prefix + path + _format_query(method, query or {}),
+                self._prefix + path + (f"?{encoded}" if encoded else ""),
                 body=None if body is None else json.dumps(body),
                 headers={**self._headers, "Content-Type": content_type},
                 timeout=timeout or self._timeout,
-                retries=retries.start(),
+                retries=build_retries(kind),
             )
         except urllib3.exceptions.HTTPError as exc:
             # After the last retry, urllib3 wraps the actual reason in a repetitive message.
@@ -321,7 +303,7 @@ class KubeApi:
         proxy = getattr(self._pool, "proxy", None)
         # The URL of a proxy may contain credentials.
         through = f", contacted through the proxy {proxy._replace(auth=None)}," if proxy else ""
-        kubeconfig = self._diagnoser.credentials.kubeconfig
+        kubeconfig = self._diagnoser.repairs.kubeconfig
         source = f" (kubeconfig {kubeconfig})" if kubeconfig else ""
         problem = self._diagnoser.diagnose_connection(reason, has_proxy=bool(proxy))
         outcome = (
@@ -329,7 +311,7 @@ class KubeApi:
             f" {method} {path}: {quote_error(_URLLIB3_PREFIX.sub('', str(reason)))}"
         )
         return UnreachableError(
-            _format_failure(outcome, problem),
+            problem.explain(outcome),
             code="api-unreachable",
             cause=problem.cause,
             hint=problem.hint,
@@ -339,22 +321,6 @@ class KubeApi:
 
 class _Expired(UnreachableError):
     """The continue token of a paginated list has expired."""
-
-
-def _format_failure(outcome: str, problem: Diagnosis) -> str:
-    """Return an error message that starts with the diagnosed cause, if there is one."""
-    return f"{problem.detail}; {outcome}" if problem.detail else outcome
-
-
-def _format_query(method: str, query: Mapping[str, str]) -> str:
-    """Return the query string, including the question mark. Empty values are omitted."""
-    parameters = {}
-    if method in ("POST", "PUT", "PATCH"):
-        # The API records this name as the manager of each field that we write.
-        parameters["fieldManager"] = FIELD_MANAGER
-    parameters.update(query)
-    encoded = urlencode({key: value for key, value in parameters.items() if value})
-    return f"?{encoded}" if encoded else ""
 
 
 def _log_request(method: str, path: str, outcome: int | str, started: float) -> None:

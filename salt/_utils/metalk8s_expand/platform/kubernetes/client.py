@@ -45,17 +45,12 @@ class Kube(KubeApi):
             self._listed_nodes = outer_cache
 
     def nodes(self, selector: str = "") -> list[NodeObject]:
-        """Return all Nodes, or those that match a label selector.
-
-        To save memory, the Nodes lack ``status.images`` and most of ``managedFields``. Inside a
-        ``cache_node_lists`` block, the API is queried only once for each selector.
-        """
+        """Return all Nodes, or those that match a label selector, as ``_trim_node`` leaves them."""
         cached = {} if self._listed_nodes is None else self._listed_nodes
         if selector not in cached:
             query = {"labelSelector": selector} if selector else None
-            cached[selector] = cast(
-                "list[NodeObject]", self.list_all(NODES_PATH, query, _trim_node)
-            )
+            nodes = self.list_all(NODES_PATH, query, _trim_node)
+            cached[selector] = cast("list[NodeObject]", nodes)
         return list(cached[selector])
 
     def nodes_with_managers(self) -> list[NodeObject]:
@@ -63,16 +58,10 @@ class Kube(KubeApi):
         return cast("list[NodeObject]", self.list_all(NODES_PATH, None, _trim_status))
 
     def cordoned_nodes(self) -> list[NodeObject]:
-        """Return the cordoned Nodes, without ``status.images`` and most of ``managedFields``."""
         nodes = self.list_all(NODES_PATH, {"fieldSelector": "spec.unschedulable=true"}, _trim_node)
         return cast("list[NodeObject]", nodes)
 
     def node(self, name: str) -> NodeObject | None:
-        """Return a Node without its largest fields, or None if it does not exist.
-
-        ``status.images`` is removed. Of ``managedFields``, only the entries that show who cordoned
-        the Node are kept.
-        """
         node_obj = self.get(f"{NODES_PATH}/{name}")
         if node_obj is not None:
             _trim_node(node_obj)
@@ -85,7 +74,6 @@ class Kube(KubeApi):
         return cast("NodeObject | None", self.merge_patch(f"{NODES_PATH}/{name}", patch))
 
     def json_patch_node(self, name: str, patch: Sequence[Mapping[str, Any]]) -> NodeObject | None:
-        """Apply a JSON Patch and return the Node; a failed ``test`` raises ConflictError."""
         return cast("NodeObject | None", self.json_patch(f"{NODES_PATH}/{name}", patch))
 
     def delete_node(self, name: str, uid: str, version: str = "") -> bool:
@@ -107,7 +95,6 @@ class Kube(KubeApi):
         return cast("list[PodObject]", pods)
 
     def list_node_pods(self, node: str) -> list[PodObject]:
-        """Return the Pods of all namespaces that are bound to a Node."""
         query = {"fieldSelector": f"spec.nodeName={node}"}
         return cast("list[PodObject]", self.list_all("/api/v1/pods", query))
 
@@ -120,7 +107,6 @@ class Kube(KubeApi):
         return cast("list[PodObject]", self.list_all("/api/v1/pods", query))
 
     def list_system_pods(self, node: str) -> list[PodObject]:
-        """Return the kube-system Pods that are bound to a Node."""
         return self.pods(SYSTEM_NAMESPACE, {"fieldSelector": f"spec.nodeName={node}"})
 
     def pod(self, namespace: str, name: str) -> PodObject | None:
@@ -147,10 +133,7 @@ class Kube(KubeApi):
     def replace_config_map(
         self, namespace: str, name: str, manifest: Mapping[str, Any]
     ) -> JsonObject | None:
-        """Replace a ConfigMap and return it.
-
-        Raises ConflictError if the resourceVersion in ``manifest`` is out of date.
-        """
+        """Raises ConflictError if the resourceVersion in ``manifest`` is out of date."""
         return self.request("PUT", f"{_build_config_maps_path(namespace)}/{name}", manifest)
 
     def delete_config_map(self, namespace: str, name: str) -> bool:
@@ -213,22 +196,14 @@ class LeaseClient:
         self._lease_path = f"{self._collection_path}/{LEASE_NAME}"
 
     def get(self) -> JsonObject | None:
-        """Return the Lease, or None if it does not exist.
-
-        The request has no resourceVersion, so the API server returns the latest state from etcd and
-        never a stale one from its cache.
-        """
+        """Without a resourceVersion, the API server reads from etcd, never from its stale cache."""
         return self._kube.request("GET", self._lease_path)
 
     def create(self, body: Mapping[str, Any]) -> JsonObject | None:
-        """Create the Lease and return it. Raises ConflictError if it already exists."""
         return self._kube.request("POST", self._collection_path, body)
 
     def update(self, body: Mapping[str, Any]) -> JsonObject | None:
-        """Replace the Lease and return it, or return None if it has been deleted.
-
-        Raises ConflictError if the resourceVersion in ``body`` is out of date.
-        """
+        """Return None if the Lease has been deleted."""
         return self._kube.request("PUT", self._lease_path, body)
 
 
@@ -238,8 +213,7 @@ def _build_config_maps_path(namespace: str) -> str:
 
 def _trim_pod(pod: JsonObject) -> None:
     """Remove the large fields that no caller reads: a cluster can have thousands of Pods."""
-    metadata = pod.get("metadata") or {}
-    metadata.pop("managedFields", None)
+    (pod.get("metadata") or {}).pop("managedFields", None)
     spec = pod.get("spec") or {}
     for key in ("containers", "initContainers", "volumes"):
         spec.pop(key, None)
@@ -251,12 +225,10 @@ def _trim_node(node: JsonObject) -> None:
     A cordoned Node keeps the ``managedFields`` entries for ``spec.unschedulable``, which show who
     cordoned it and when.
     """
-    status = node.get("status") or {}
-    status.pop("images", None)
+    (node.get("status") or {}).pop("images", None)
     metadata = node.get("metadata") or {}
     managed_fields = metadata.pop("managedFields", None) or ()
-    spec = node.get("spec") or {}
-    if spec.get("unschedulable"):
+    if (node.get("spec") or {}).get("unschedulable"):
         metadata["managedFields"] = [
             {
                 "manager": entry.get("manager"),
@@ -269,7 +241,6 @@ def _trim_node(node: JsonObject) -> None:
 
 
 def _trim_status(node: JsonObject) -> None:
-    """Remove ``status.images``, and the records of who manages the status, to save memory."""
     (node.get("status") or {}).pop("images", None)
     for entry in get_metadata(node).get("managedFields") or ():
         entry.get("fieldsV1", {}).pop("f:status", None)
@@ -286,10 +257,7 @@ def read_if_allowed(request: Callable[[], Result]) -> Result | None:
 
 
 def explain_forbidden(what: str, request: Callable[[], Result]) -> Result:
-    """Call ``request``, a function that uses the API, and explain a 403 error better.
-
-    ``what`` names the denied action, and completes the sentence "the master may not ...".
-    """
+    """Call ``request``. For a 403, ``what`` completes the sentence "the master may not ..."."""
     try:
         return request()
     except UnreachableError as error:

@@ -10,12 +10,12 @@ import socket
 import ssl
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
 from urllib.parse import urlsplit
 
 from metalk8s_expand.platform.documentation import locate_document
 from metalk8s_expand.platform.hints import Command, Hint, Text
-from metalk8s_expand.platform.kubernetes import credentials
-from metalk8s_expand.platform.kubernetes.credentials import KubeCredentials
 from metalk8s_expand.platform.kubernetes.repairs import Repairs
 
 # The ``cause`` of the error for a 403 response.
@@ -23,6 +23,7 @@ FORBIDDEN = "forbidden"
 # Every node runs a load balancer for the API servers at this address.
 LOCAL_PROXY = "127.0.0.1:7443"
 API_LOG = "/var/log/containers/kube-apiserver-*.log on the control-plane nodes"
+_TIME = "%Y-%m-%d %H:%M UTC"
 _CHECK_API_SERVERS = Hint(
     "check the API server and etcd on each control-plane node: ",
     Command("crictl ps --all --name 'kube-apiserver|etcd'"),
@@ -62,14 +63,20 @@ class Diagnosis:
     hint: Text | None = None
     log: str | None = None
 
+    def explain(self, outcome: str) -> str:
+        return f"{self.detail}; {outcome}" if self.detail else outcome
+
 
 @dataclass(frozen=True)
 class ApiDiagnoser:
     """Explains the failures of one API client."""
 
     url: str
-    credentials: KubeCredentials = field(default_factory=KubeCredentials)
     repairs: Repairs = field(default_factory=Repairs)
+    # The official client copies embedded certificates to temporary files, so these are paths.
+    certificate: str = ""
+    authority: str = ""
+    has_token: bool = False
 
     def diagnose_status(self, status: int, reason: str) -> Diagnosis:
         """Explain a response with an error status. ``reason`` is the API server's message."""
@@ -123,7 +130,7 @@ class ApiDiagnoser:
 
     @property
     def _kubeconfig(self) -> str:
-        return self.credentials.kubeconfig or "the kubeconfig"
+        return self.repairs.kubeconfig or "the kubeconfig"
 
     def _diagnose_no_response(self, connected: bool, timed_out: bool) -> Diagnosis:
         if not connected:
@@ -150,20 +157,44 @@ class ApiDiagnoser:
         return Diagnosis("connection-refused", hint=hint, log=API_LOG)
 
     def _diagnose_credentials(self) -> Diagnosis:
-        cause, detail = self.credentials.find_problem()
-        if cause in (credentials.CERTIFICATE_EXPIRED, credentials.CERTIFICATE_UNTRUSTED):
-            return Diagnosis(cause, detail, self.repairs.renew_client_certificate())
-        if cause == credentials.CERTIFICATE_NOT_YET_VALID:
-            hint = Hint(_CHECK_CLOCKS, "; correct any that is wrong, or wait until that time")
-            return Diagnosis(cause, detail, hint)
-        if cause == credentials.TOKEN_REJECTED:
-            return Diagnosis(cause, detail, f"put a new token in {self._kubeconfig}")
-        if cause == credentials.CREDENTIALS_MISSING:
-            return Diagnosis(cause, detail, self.repairs.replace_kubeconfig())
+        """The API server responds with a bare "Unauthorized" whatever the reason."""
+        kubeconfig = f"the kubeconfig {self.repairs.kubeconfig}"
+        subject = f"the client certificate in {kubeconfig}"
+        if Path(self.certificate).name.encode() in _read_bytes(self.repairs.kubeconfig):
+            subject = f"the client certificate {self.certificate} of {kubeconfig}"
+        if self.certificate and (diagnosis := self._diagnose_client_certificate(subject)):
+            return diagnosis
+        if self.has_token:
+            detail = f"the token in {kubeconfig} is invalid, expired or revoked"
+            return Diagnosis("token-rejected", detail, f"put a new token in {self._kubeconfig}")
+        if not self.certificate:
+            detail = f"{kubeconfig} has no client certificate and no token"
+            return Diagnosis("credentials-missing", detail, self.repairs.replace_kubeconfig())
         hint = Hint(
             "the API server's log has the reason; to rule out a wrong time, ", _CHECK_CLOCKS
         )
-        return Diagnosis(cause, detail, hint, API_LOG)
+        return Diagnosis("unauthorized", f"{subject} is rejected", hint, API_LOG)
+
+    def _diagnose_client_certificate(self, subject: str) -> Diagnosis | None:
+        chain = _load_certificates(self.certificate)
+        if not chain:
+            return None
+        now = datetime.datetime.now(datetime.timezone.utc)
+        start, end = chain[0].not_valid_before_utc, chain[0].not_valid_after_utc
+        authorities = _load_certificates(self.authority)
+        if end < now:
+            cause, detail = "client-certificate-expired", f"expired on {end:{_TIME}}"
+        elif start > now:
+            detail = f"{subject} is not valid until {start:{_TIME}}, and it is now {now:{_TIME}}"
+            hint = Hint(_CHECK_CLOCKS, "; correct any that is wrong, or wait until that time")
+            return Diagnosis("client-certificate-not-yet-valid", detail, hint)
+        elif authorities and not any(_is_signed_by(chain[-1], ca) for ca in authorities):
+            cause = "client-certificate-untrusted"
+            issuer = chain[-1].issuer.rfc4514_string()
+            detail = f"is not signed by this cluster's CA (issuer: {issuer})"
+        else:
+            return None
+        return Diagnosis(cause, f"{subject} {detail}", self.repairs.renew_client_certificate())
 
     def _diagnose_forbidden(self, reason: str) -> Diagnosis:
         denial = _RBAC_DENIAL.search(reason)
@@ -176,7 +207,7 @@ class ApiDiagnoser:
         return Diagnosis(FORBIDDEN, hint=self.repairs.grant_permissions(denial[1]))
 
     def _diagnose_server_certificate(self, verify_code: int | None) -> Diagnosis:
-        now = credentials.format_time(datetime.datetime.now(datetime.timezone.utc))
+        now = datetime.datetime.now(datetime.timezone.utc).strftime(_TIME)
         hint: Text
         if verify_code == _EXPIRED:
             detail = f"the certificate of the API server or of its CA has expired (it is now {now})"
@@ -253,7 +284,6 @@ def _diagnose_server_failure(status: int, reason: str) -> Diagnosis:
 
 
 def _diagnose_admission(status: int, reason: str) -> Diagnosis | None:
-    """Explain a request that an admission webhook or policy has stopped, or return None."""
     # Callers rely on this cause for every 403.
     denied = FORBIDDEN if status == 403 else "admission-denied"
     hint: Text
@@ -273,6 +303,33 @@ def _diagnose_admission(status: int, reason: str) -> Diagnosis | None:
         )
         return Diagnosis("webhook-failed", hint=hint)
     return None
+
+
+def _read_bytes(path: str) -> bytes:
+    try:
+        return Path(path).read_bytes()
+    except OSError:
+        return b""
+
+
+def _load_certificates(path: str) -> list[Any]:
+    from cryptography import x509
+
+    try:
+        return x509.load_pem_x509_certificates(_read_bytes(path))
+    except ValueError:
+        return []
+
+
+def _is_signed_by(certificate: Any, authority: Any) -> bool:
+    from cryptography.exceptions import InvalidSignature
+
+    # Names are not enough: the CAs of two clusters usually have the same name.
+    try:
+        certificate.verify_directly_issued_by(authority)
+    except (ValueError, TypeError, InvalidSignature):
+        return False
+    return True
 
 
 def _unwrap(error: BaseException) -> Iterator[BaseException]:

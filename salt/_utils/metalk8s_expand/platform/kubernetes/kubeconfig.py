@@ -16,8 +16,6 @@ SALT_OPTION = "kubernetes.kubeconfig"
 
 
 class KubeconfigData(TypedDict):
-    """The kubeconfig file and context in use, as a dictionary for a command's JSON output."""
-
     path: str
     context: str | None
     source: str
@@ -51,18 +49,10 @@ def find_kubeconfig(opts: Mapping[str, Any]) -> Kubeconfig:
     https://docs.saltproject.io/en/latest/ref/modules/all/salt.modules.kubernetesmod.html
     """
     options = read_extension_options(opts)
-    context = _to_optional_str(options.get("context"))
+    path, context, source = DEFAULT_PATH, options.get("context"), "the default"
     if options.get("kubeconfig"):
-        return Kubeconfig(str(options["kubeconfig"]), context, EXTENSION_OPTION, opts)
-    if opts.get(SALT_OPTION):
-        return Kubeconfig(
-            str(opts[SALT_OPTION]),
-            context or _to_optional_str(opts.get("kubernetes.context")),
-            SALT_OPTION,
-            opts,
-        )
-    return Kubeconfig(DEFAULT_PATH, context, "the default", opts)
-
-
-def _to_optional_str(value: Any) -> str | None:
-    return str(value) if value else None
+        path, source = str(options["kubeconfig"]), EXTENSION_OPTION
+    elif opts.get(SALT_OPTION):
+        path, source = str(opts[SALT_OPTION]), SALT_OPTION
+        context = context or opts.get("kubernetes.context")
+    return Kubeconfig(path, str(context) if context else None, source, opts)

@@ -8,6 +8,7 @@ import logging
 import os
 import ssl
 from collections.abc import Mapping
+from contextlib import closing
 
 from metalk8s_expand.platform import tcp
 from metalk8s_expand.platform.kubernetes.client import Kube
@@ -27,7 +28,6 @@ KUBELET_TIMEOUT_S = 2.5
 
 
 def find_api_problems(kube: Kube) -> list[Problem]:
-    """Request ``/readyz`` with this client, and return why the API is not ready, or ``[]``."""
     return _judge_response("the API", *kube.get_text("/readyz"))
 
 
@@ -52,12 +52,10 @@ def find_api_server_problems(address: str, authority: str) -> list[Problem]:
         connection = http.client.HTTPSConnection(
             address, API_PORT, timeout=READYZ_TIMEOUT_S, context=context
         )
-        try:
+        with closing(connection):
             connection.request("GET", "/readyz")
             response = connection.getresponse()
             text = response.read(MAX_RESPONSE_BYTES).decode("utf-8", "replace")
-        finally:
-            connection.close()
     except (OSError, http.client.HTTPException) as exc:
         return [to_problem(f"the API server at {endpoint} does not respond: {quote_error(exc)}")]
     return _judge_response(f"the API server at {endpoint}", response.status, text)
@@ -74,12 +72,12 @@ def find_unreachable_kubelets(addresses: Mapping[str, str]) -> dict[str, str]:
     permissions equivalent to an administrator's.
     """
     problems = {}
+    endpoints = {}
     for name, address in addresses.items():
         if parse_address(address) is None or "%" in address:
             problems[name] = f"{address}: not an IP address"
-    endpoints = {
-        name: (addresses[name], KUBELET_PORT) for name in addresses if name not in problems
-    }
+        else:
+            endpoints[name] = (address, KUBELET_PORT)
     results = tcp.try_connections(endpoints.values(), KUBELET_TIMEOUT_S)
     for name, endpoint in endpoints.items():
         if error_number := results[endpoint]:

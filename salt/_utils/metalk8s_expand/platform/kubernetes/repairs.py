@@ -51,7 +51,6 @@ class Repairs:
     opts: Mapping[str, Any] = field(default_factory=dict)
 
     def replace_kubeconfig(self) -> Text:
-        """Return the hint for a kubeconfig that cannot be used."""
         return self._rewrite_with_metalk8s() or SELECT_KUBECONFIG
 
     def renew_client_certificate(self) -> Text:
@@ -67,7 +66,6 @@ class Repairs:
         )
 
     def renew_server_certificate(self) -> Hint:
-        """Return the hint for an API server whose own certificate has expired."""
         if command := self._renew_standalone():
             return Hint(
                 "renew the bootstrap node's certificates on the master: ",
@@ -81,7 +79,6 @@ class Repairs:
         )
 
     def grant_permissions(self, user: str = RBAC_USER) -> Text:
-        """Return the hint for a request that RBAC denies to this user."""
         manifest = locate_document(RBAC_MANIFEST)
         if user != RBAC_USER:
             return (
@@ -99,7 +96,6 @@ class Repairs:
         )
 
     def start_local_proxy(self) -> Hint:
-        """Return the hint for a bootstrap node on which the local API proxy does not listen."""
         if self._find_saltenv(CERTIFICATES_SLS) and not self._find_saltenv(METALK8S_KUBECONFIG_SLS):
             return Hint(
                 "start it on the bootstrap node: ", Command("systemctl restart apiserver-proxy")

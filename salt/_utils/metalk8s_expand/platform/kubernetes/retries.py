@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import time
-from typing import Any
+from typing import Any, Literal
 
 import urllib3
 
@@ -27,30 +27,28 @@ BACKOFF_FACTOR_S = 0.4
 # A server may accept connections and never respond. No retry starts after this time, so that even
 # the last attempt finishes before that Lease expires.
 RETRY_TIMEOUT_S = 15.0
-TOO_MANY_REQUESTS = 429
-UNAVAILABLE = 503
+BUSY_STATUSES = (429, 503)
+
+# To a probe of a health endpoint, an error status is a valid result.
+RequestKind = Literal["read", "write", "probe", "once"]
 
 
 class BoundedRetry(urllib3.Retry):  # type: ignore[misc]
-    """A retry policy that limits both the pause between attempts and the total time.
+    """Limits the total time, and each pause even if Retry-After asks for more."""
 
-    A pause lasts at most ``MAX_BACKOFF_S``, even if the server's Retry-After header asks for more.
-    No retry starts later than ``RETRY_TIMEOUT_S`` after the call to ``start``.
-    """
-
-    deadline = float("inf")
-
-    def start(self) -> BoundedRetry:
-        """Return a copy of this policy for a request that starts now."""
-        retries: BoundedRetry = self.new()
-        retries.deadline = time.monotonic() + RETRY_TIMEOUT_S
-        return retries
+    kind: RequestKind
+    deadline: float
 
     def new(self, **changes: Any) -> Any:
-        """Return a modified copy with the same deadline. urllib3 calls this after each attempt."""
+        """urllib3 makes a copy after each attempt."""
         retries = super().new(**changes)
+        retries.kind = self.kind
         retries.deadline = self.deadline
         return retries
+
+    def is_retry(self, method: str, status_code: int, has_retry_after: bool = False) -> bool:
+        is_safe = self.kind == "read" or (self.kind == "write" and has_retry_after)
+        return is_safe and status_code in BUSY_STATUSES
 
     def increment(
         self,
@@ -71,45 +69,27 @@ class BoundedRetry(urllib3.Retry):  # type: ignore[misc]
         return retries
 
     def get_retry_after(self, response: Any) -> float | None:
-        """Return the capped value of the Retry-After header, or None if there is none."""
         seconds = super().get_retry_after(response)
         return None if seconds is None else min(float(seconds), MAX_BACKOFF_S)
 
     def get_backoff_time(self) -> float:
-        """Return the seconds to wait if the response has no Retry-After header."""
         return min(float(super().get_backoff_time()), MAX_BACKOFF_S)
 
 
-class ReadRetry(BoundedRetry):
-    """The retry policy for GET requests: retry after status 429 or 503."""
-
-    def is_retry(self, method: str, status_code: int, has_retry_after: bool = False) -> bool:
-        return status_code in (TOO_MANY_REQUESTS, UNAVAILABLE)
-
-
-class WriteRetry(BoundedRetry):
-    """The retry policy for writes: retry after status 429 or 503 only if it has Retry-After.
-
-    That header means that the server has not started to process the request, so the write cannot be
-    applied twice.
-    """
-
-    def is_retry(self, method: str, status_code: int, has_retry_after: bool = False) -> bool:
-        return has_retry_after and status_code in (TOO_MANY_REQUESTS, UNAVAILABLE)
-
-
-def build_retries(kind: type[BoundedRetry], connections: int, busy: int) -> BoundedRetry:
-    """Build a policy with separate retry limits for connection errors and for a busy server.
-
-    If the server stays busy, its last response is returned instead of raising an exception.
-    """
-    return kind(
+def build_retries(kind: RequestKind) -> BoundedRetry:
+    """Return the policy for a request that starts now. It returns a busy server's last response."""
+    # If the response to a write is lost, the write may or may not have been applied.
+    connections = MAX_CONNECTION_RETRIES if kind in ("read", "probe") else 0
+    retries = BoundedRetry(
         total=None,
         connect=connections,
         read=connections,
         other=connections,
         redirect=0,
-        status=busy,
+        status=MAX_BUSY_RETRIES,
         backoff_factor=BACKOFF_FACTOR_S,
         raise_on_status=False,
     )
+    retries.kind = kind
+    retries.deadline = time.monotonic() + RETRY_TIMEOUT_S
+    return retries

@@ -37,10 +37,7 @@ def parse_address(text: object) -> Address | None:
 
 
 def canonicalize(host: str) -> str:
-    """Return an IP address in canonical form without brackets. Return anything else unchanged.
-
-    ``FD00:0::0011`` and ``[fd00::11]`` both become ``fd00::11``.
-    """
+    """Turn ``FD00:0::0011`` or ``[fd00::11]`` into ``fd00::11``. Leave a host name unchanged."""
     address = parse_address(host)
     return host if address is None else str(address)
 
@@ -86,7 +83,6 @@ def join_host_port(host: str, port: int | str) -> str:
 
 
 def format_url(scheme: str, host: str, port: int | str) -> str:
-    """Return ``scheme://host:port``, with brackets around an IPv6 address."""
     return f"{scheme}://{join_host_port(host, port)}"
 
 

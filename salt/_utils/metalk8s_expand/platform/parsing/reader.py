@@ -45,7 +45,6 @@ class Reader:
         return self._mapping.get(key)
 
     def get_path(self, key: object) -> str:
-        """Return the full pillar path of a key in this mapping."""
         return f"{self.path}:{key}"
 
     def add_problem(self, path: str, value: object, message: str, hint: Text) -> None:
@@ -66,7 +65,6 @@ class Reader:
     def try_parse(
         self, path: str, value: object, parse: Callable[[object], T], default: D
     ) -> T | D:
-        """Parse a value. If it is invalid, record the problem and return ``default``."""
         try:
             return parse(value)
         except InvalidValueError as error:
@@ -100,9 +98,7 @@ class Reader:
         elif isinstance(elements, Mapping) and elements:
             elements = [elements]
         if not isinstance(elements, (list, tuple)):
-            self.add_problem(
-                self.get_path(key), elements, "is not a list", "write a list, one item per '-'"
-            )
+            self.reject(key, "is not a list", "write a list, one item per '-'")
             return ()
         parsed = [
             self.try_parse(f"{self.get_path(key)}:{index}", element, parse, None)

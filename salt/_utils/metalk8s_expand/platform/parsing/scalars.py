@@ -71,7 +71,6 @@ def _reject_yaml_conversion(value: object, expected: str) -> None:
 
 
 def text(value: object) -> str:
-    """Parse a string that is not blank."""
     _reject_yaml_conversion(value, "a string")
     if not isinstance(value, str) or not value.strip():
         raise InvalidValueError(
@@ -97,7 +96,6 @@ def unquote_number(value: object) -> object:
 
 
 def integer(low: int, high: int) -> Callable[[object], int]:
-    """Return a parser for integers from ``low`` to ``high``, inclusive, quoted or not."""
 
     def parse(value: object) -> int:
         value = unquote_number(value)
@@ -111,14 +109,12 @@ def integer(low: int, high: int) -> Callable[[object], int]:
 
 
 def find_word(value: object, words: Iterable[str]) -> str | None:
-    """Return the element of ``words`` that equals ``value``, ignoring case, or None."""
     if not isinstance(value, str):
         return None
     return next((word for word in words if word.lower() == value.lower()), None)
 
 
 def one_of(*words: str) -> Parser:
-    """Return a parser that accepts only these words, ignoring case."""
 
     def parse(value: object) -> str:
         word = find_word(value, words)
@@ -197,7 +193,6 @@ def address(value: object) -> str:
 
 
 def cidr(value: object) -> str:
-    """Parse one network in CIDR notation and return its canonical form."""
     if _has_multiple_values(value):
         raise InvalidValueError(
             "names several networks", "write one of either family: dual stack is not supported"
@@ -213,7 +208,6 @@ def cidr(value: object) -> str:
 
 
 def _build_pattern_parser(pattern: re.Pattern[str], expected: str, hint: str) -> Parser:
-    """Return a parser that accepts only strings that match the pattern."""
 
     def parse(value: object) -> str:
         _reject_yaml_conversion(value, expected)
@@ -309,7 +303,6 @@ def absolute_path(value: object) -> str:
 
 
 def label_key(value: object) -> str:
-    """Parse a Kubernetes label key: ``name`` or ``prefix/name``."""
     _reject_yaml_conversion(value, "a label key")
     key = value if isinstance(value, str) else ""
     prefix, slash, name = key.rpartition("/")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import typing
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from types import NoneType
 from typing import Any
 
@@ -50,60 +50,42 @@ def find_schema_error(value: object, schema: Schema, path: str = "the response")
 
     ``path`` names the value in the message. None means "unknown" and matches every schema.
     """
-    if value is None:
+    if value is None or schema is None:
         return ""
     if isinstance(schema, type):
         if _has_type(value, schema):
             return ""
         return f"{path} is not {TYPE_NAMES[schema]}: {_abbreviate(value)}"
-    if isinstance(schema, Mapping):
-        return _find_mapping_error(value, schema, path)
-    return _find_list_error(value, schema, path)
+    find_errors = _find_mapping_errors if isinstance(schema, Mapping) else _find_list_errors
+    return next(filter(None, find_errors(value, schema, path)), "")
 
 
-def _find_list_error(value: object, schema: Sequence[Schema], path: str) -> str:
+def _find_list_errors(value: object, schema: Schema, path: str) -> Iterator[str]:
     if not isinstance(value, Sequence) or isinstance(value, str):
-        return f"{path} is not a list: {_abbreviate(value)}"
-    element_schemas = schema * len(value) if isinstance(schema, list) else schema
-    if len(value) != len(element_schemas):
-        return f"{path} does not have {len(schema)} items"
-    return _find_first_error(
-        (element, element_schemas[index], f"{path}:{index}") for index, element in enumerate(value)
-    )
+        yield f"{path} is not a list: {_abbreviate(value)}"
+        return
+    schemas = schema * len(value) if isinstance(schema, list) else schema
+    if len(value) != len(schemas):
+        yield f"{path} does not have {len(schema)} items"
+        return
+    for index, element in enumerate(value):
+        yield find_schema_error(element, schemas[index], f"{path}:{index}")
 
 
-def _find_mapping_error(value: object, schema: Mapping[str | None, Schema], path: str) -> str:
+def _find_mapping_errors(value: object, schema: Schema, path: str) -> Iterator[str]:
     if not isinstance(value, Mapping):
-        return f"{path} is not a mapping: {_abbreviate(value)}"
+        yield f"{path} is not a mapping: {_abbreviate(value)}"
+        return
     for key in schema:
         if key is not None and not key.endswith("?") and key not in value:
-            return f"{path} has no {key}"
-    return _find_first_error(
-        (child, _get_key_schema(schema, key), f"{path}:{str(key)[:MAX_QUOTE_LENGTH]}")
-        for key, child in value.items()
-    )
-
-
-def _get_key_schema(schema: Mapping[str | None, Schema], key: str) -> Schema:
-    """Return the schema for the value of a key, or None if the key is not described."""
-    for candidate in (key, f"{key}?", None):
-        if candidate in schema:
-            return schema[candidate]
-    return None
-
-
-def _find_first_error(children: Iterable[tuple[object, Schema, str]]) -> str:
-    for value, schema, path in children:
-        if schema is not None and (problem := find_schema_error(value, schema, path)):
-            return problem
-    return ""
+            yield f"{path} has no {key}"
+    for key, child in value.items():
+        child_schema = schema.get(key, schema.get(f"{key}?", schema.get(None)))
+        yield find_schema_error(child, child_schema, f"{path}:{str(key)[:MAX_QUOTE_LENGTH]}")
 
 
 def _has_type(value: object, expected: type) -> bool:
-    """Return whether a JSON value has the expected type.
-
-    An integer is accepted as a float. Booleans, NaN and huge numbers are not accepted as numbers.
-    """
+    """An integer counts as a float. Booleans, NaN and huge numbers are no numbers."""
     if expected not in (int, float):
         return isinstance(value, expected)
     if isinstance(value, bool) or not isinstance(value, (int, expected)):
@@ -112,10 +94,7 @@ def _has_type(value: object, expected: type) -> bool:
 
 
 def _abbreviate(value: object) -> str:
-    """Return a short description of a value for an error message.
-
-    A huge number or a container is not formatted, because that could be too slow.
-    """
+    """Formatting a huge number or a container could be too slow."""
     if isinstance(value, int) and not -MAX_INTEGER < value < MAX_INTEGER:
         return "a number of too many digits"
     if isinstance(value, (str, int, float)):
@@ -124,7 +103,6 @@ def _abbreviate(value: object) -> str:
 
 
 def as_mapping(value: object) -> Mapping[Any, Any]:
-    """Return the value if it is a mapping, or else an empty one."""
     return value if isinstance(value, Mapping) else {}
 
 

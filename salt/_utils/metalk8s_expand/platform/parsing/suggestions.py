@@ -16,11 +16,7 @@ MAX_SUGGESTIONS = 10
 
 
 def suggest(word: object, known: Iterable[str]) -> str:
-    """Return a hint for a mistyped word, such as ``did you mean etcd? known: etcd, master``.
-
-    The question is omitted if no known word is close. For ``key:value`` with a known key, the hint
-    points out the missing space instead.
-    """
+    """Return a hint for a mistyped word, such as ``did you mean etcd? known: etcd, master``."""
     choices = list(known)
     name, colon, value = str(word).partition(":")
     if colon and value and name in choices:
@@ -32,10 +28,7 @@ def suggest(word: object, known: Iterable[str]) -> str:
 
 
 def suggest_names(unknown: Iterable[str], known: Collection[str]) -> dict[str, str]:
-    """Return a "did you mean" hint for each unknown name.
-
-    To limit the cost, all names after the first ``MAX_SUGGESTIONS`` get an empty hint.
-    """
+    """Return a hint for each unknown name. It is empty after the first ``MAX_SUGGESTIONS``."""
     return {
         name: suggest(name, known) if index < MAX_SUGGESTIONS else ""
         for index, name in enumerate(unknown)

@@ -1,7 +1,7 @@
 """Store this extension's files on the Salt master, mostly in the master's cache directory.
 
-The main ones are reports and plans. Other modules store small files here too, such as the SSH host
-keys from the pillar.
+Besides reports and plans, there are records about hosts that may have no Node. Each kind of record
+has a directory, with one JSON file for each node name. Writing and deleting raise OSError.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ import gzip
 import json
 import logging
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from metalk8s_expand.platform.files import replace_file
 from metalk8s_expand.platform.parsing.scalars import unquote_number
@@ -35,39 +35,38 @@ MAX_UNCOMPRESSED_REPORT_LENGTH = 1_000_000
 # An HTML report takes up to two megabytes, and can be regenerated from the JSON report.
 MAX_STORED_HTML_REPORTS = 50
 
+RecordKind = Literal["prepared-hosts", "former-hosts", "abandoned-hosts"]
+
 
 def locate_directory(opts: Mapping[str, Any]) -> Path:
-    """Return the path of this extension's cache directory, which may not exist yet."""
     return Path(str(opts["cachedir"])) / DIRECTORY_NAME
 
 
 def ensure_directory(opts: Mapping[str, Any]) -> Path:
-    """Create the cache directory, accessible only to its owner, and return its path."""
     folder = locate_directory(opts)
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     return folder
 
 
 def save_report(opts: Mapping[str, Any], report: Mapping[str, Any]) -> Path:
-    """Store the report of a run as JSON, delete the oldest reports, and return the new path.
-
-    A large report is compressed with gzip. The master option ``metalk8s_expand:keep_reports`` sets
-    how many reports are kept.
-    """
+    """Store the report of a run, and delete the oldest ones."""
     text = json.dumps(report, separators=(",", ":"), sort_keys=True, default=str)
     file = ensure_directory(opts) / f"report-{report['id']}.json"
     if len(text) > MAX_UNCOMPRESSED_REPORT_LENGTH:
         path = _write(file.with_name(f"{file.name}.gz"), gzip.compress(text.encode()))
     else:
         path = _write(file, text)
-    for old in list_reports(opts)[: -_read_report_retention(opts)]:
-        if old != path:
-            old.unlink(missing_ok=True)
+    _delete_others(list_reports(opts)[: -_read_report_retention(opts)], path)
     return path
 
 
+def _delete_others(expired: Iterable[Path], newest: Path) -> None:
+    for path in expired:
+        if path != newest:
+            path.unlink(missing_ok=True)
+
+
 def _read_report_retention(opts: Mapping[str, Any]) -> int:
-    """Return how many reports to keep. An invalid option falls back to the default."""
     option = read_extension_options(opts).get("keep_reports", DEFAULT_MAX_STORED_REPORTS)
     number = unquote_number(option)
     if isinstance(number, int) and not isinstance(number, bool) and number > 0:
@@ -82,19 +81,12 @@ def _read_report_retention(opts: Mapping[str, Any]) -> int:
 
 
 def locate_html_report(opts: Mapping[str, Any], run: str) -> Path:
-    """Return the path of the HTML report on a run. It may not exist."""
     return locate_directory(opts) / f"report-{run}.html"
 
 
 def save_html_report(opts: Mapping[str, Any], run: str, page: str) -> Path:
-    """Store the HTML report on a run, and return the file's path.
-
-    The oldest HTML reports are deleted to limit their number.
-    """
     path = _write(ensure_directory(opts) / locate_html_report(opts, run).name, page)
-    for old in sorted(ensure_directory(opts).glob("report-*.html"))[:-MAX_STORED_HTML_REPORTS]:
-        if old != path:
-            old.unlink(missing_ok=True)
+    _delete_others(sorted(path.parent.glob("report-*.html"))[:-MAX_STORED_HTML_REPORTS], path)
     return path
 
 
@@ -105,11 +97,8 @@ def list_reports(opts: Mapping[str, Any]) -> list[Path]:
 
 def index_reports(opts: Mapping[str, Any]) -> dict[str, Path]:
     """Map the ID of each run with a stored JSON report to that report's path, oldest first."""
-    reports = {}
-    for path in list_reports(opts):
-        run_id = path.name.partition(".")[0].removeprefix("report-")
-        reports[run_id] = path
-    return reports
+    paths = list_reports(opts)
+    return {path.name.partition(".")[0].removeprefix("report-"): path for path in paths}
 
 
 def load_report(path: Path) -> dict[str, Any] | None:
@@ -123,11 +112,7 @@ def load_report(path: Path) -> dict[str, Any] | None:
 
 
 def save_plan(opts: Mapping[str, Any], plan: Mapping[str, Any], kind: str = "plan") -> Path:
-    """Store a plan as JSON, and return the file's path.
-
-    The file is named after ``plan["digest"]`` and ``kind``, so that a command never loads another
-    command's plan. The oldest plans of that kind are deleted if they exceed the limits.
-    """
+    """Store a plan, and delete the oldest ones. ``kind`` keeps the commands' plans apart."""
     path = _write(
         ensure_directory(opts) / f"{kind}-{plan['digest']}.json",
         json.dumps(plan, sort_keys=True, default=str),
@@ -152,16 +137,32 @@ def delete_plans(
 
 
 def load_plan(opts: Mapping[str, Any], digest: str, kind: str = "plan") -> dict[str, Any] | None:
-    """Return the plan that ``save_plan`` stored under this digest.
-
-    ``digest`` may be abbreviated, like a Git commit ID. Returns None if no plan or several plans
-    match, or if the file is unreadable.
-    """
+    """Return the only plan with this digest, which may be abbreviated like a Git commit ID."""
     if not digest.isalnum():
         return None
     matches = list(locate_directory(opts).glob(f"{kind}-{digest}*.json"))
     # An unreadable plan counts as missing. The caller can still compare the digest alone.
     return load_report(matches[0]) if len(matches) == 1 else None
+
+
+def locate_record(opts: Mapping[str, Any], kind: RecordKind, name: str) -> Path:
+    return locate_directory(opts) / kind / f"{name}.json"
+
+
+def list_records(opts: Mapping[str, Any], kind: RecordKind) -> set[str]:
+    return {path.stem for path in (locate_directory(opts) / kind).glob("*.json")}
+
+
+def load_record(opts: Mapping[str, Any], kind: RecordKind, name: str) -> dict[str, Any] | None:
+    """Return a record, or None if it is missing or damaged."""
+    return load_report(locate_record(opts, kind, name))
+
+
+def save_record(
+    opts: Mapping[str, Any], kind: RecordKind, name: str, record: Mapping[str, Any]
+) -> None:
+    (ensure_directory(opts) / kind).mkdir(mode=0o700, exist_ok=True)
+    replace_file(locate_record(opts, kind, name), json.dumps(record))
 
 
 def ensure_configuration_directory(opts: Mapping[str, Any]) -> Path:

@@ -37,7 +37,6 @@ _HARD_OPEN_FILE_LIMIT = re.compile(r"^Max open files\s+\S+\s+(\d+)", re.MULTILIN
 class Limit:
     """How many nodes the Salt master can deploy at once, given one resource such as its memory."""
 
-    # The maximum number of deployments.
     maximum: int
     # Which resource of the master imposes the limit.
     reason: str
@@ -46,11 +45,7 @@ class Limit:
 
 
 def find_deployment_limit(opts: Mapping[str, Any], desired: int) -> Limit | None:
-    """Check whether the Salt master can deploy ``desired`` nodes at the same time.
-
-    Returns None if it can. Otherwise, returns the lowest of the limits that its worker threads, its
-    memory and its CPU cores impose.
-    """
+    """Return the lowest limit that keeps the master from deploying ``desired`` nodes at once."""
     import psutil
 
     limits = [
@@ -101,32 +96,22 @@ def _compute_cpu_limit(cores: int, desired: int) -> Limit:
 def find_open_file_problems(
     opts: Mapping[str, Any], minions: int, proc: str = "/proc"
 ) -> list[Problem]:
-    """Check that the Salt master may open enough files to keep this many minions connected.
-
-    Returns a message for the operator if its limit is too low, and otherwise an empty list.
-    ``proc`` is the mount point of procfs.
-    """
+    """Check that the master may open enough files to keep this many minions connected."""
     limit = int(opts.get("max_open_files", DEFAULT_MAX_OPEN_FILES))
     if hard_limit := _read_hard_open_file_limit(opts, proc):
         limit = min(limit, hard_limit)
     required = minions * OPEN_FILES_PER_MINION + RESERVED_OPEN_FILES
     if limit >= required:
         return []
-    return [
-        to_problem(
-            f"the master needs {required} open files for {minions} minions, but its limit is"
-            f" {limit}: raise max_open_files in its configuration, and LimitNOFILE of its"
-            " service"
-        )
-    ]
+    message = (
+        f"the master needs {required} open files for {minions} minions, but its limit is {limit}:"
+        " raise max_open_files in its configuration, and LimitNOFILE of its service"
+    )
+    return [to_problem(message)]
 
 
 def _read_hard_open_file_limit(opts: Mapping[str, Any], proc: str) -> int | None:
-    """Return the hard limit on open files of the running Salt master, or None if it is unknown.
-
-    This reads ``/proc/PID/limits``, which any user can do, whereas psutil's ``rlimit`` needs
-    privileges over the process.
-    """
+    """Any user can read ``/proc/PID/limits``, whereas psutil's ``rlimit`` needs privileges."""
     try:
         pid = int(Path(str(opts["pidfile"])).read_text(encoding="ascii"))
         limits = Path(proc, str(pid), "limits").read_text(encoding="ascii", errors="replace")

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from metalk8s_expand.platform.salt.states.orchestration_result import parse_state_event
-from metalk8s_expand.platform.salt_calls.events import EventListener, fire_event
+from metalk8s_expand.platform.salt_calls.master import EventListener, fire_event
 
 log = logging.getLogger(__name__)
 
@@ -35,10 +35,7 @@ class EventBus:
         self._suspended_until = 0.0
 
     def fire(self, tag: str, payload: Mapping[str, Any]) -> bool:
-        """Send an event and return whether the bus accepted it. Never raises.
-
-        After a failure, further events are dropped for ``BACKOFF_S`` seconds.
-        """
+        """Send an event and return whether the bus accepted it. Never raises."""
         if time.monotonic() < self._suspended_until:
             return False
         try:
@@ -69,18 +66,11 @@ class StateEvents:
         self._started_states: dict[str, list[str]] = {}
 
     def expect(self, jid: str) -> None:
-        """Start recording which states of this orchestration job have started.
-
-        Call this before starting the job, so that none of its events are missed.
-        """
+        """Call this before starting the job, so that none of its events are missed."""
         self._started_states.setdefault(jid, [])
 
     def pop_started(self, jid: str) -> list[str]:
-        """Return the names of a job's states that have started since the last call.
-
-        Never raises: if the event bus cannot be read, a warning is logged and no more events are
-        read.
-        """
+        """Return the job's states that have started since the last call. Never raises."""
         if self._is_enabled and time.monotonic() - self._last_poll >= POLL_INTERVAL_S:
             self._last_poll = time.monotonic()
             try:
@@ -97,7 +87,6 @@ class StateEvents:
         return names
 
     def forget(self, jid: str) -> None:
-        """Stop recording the states of a job, and disconnect from the bus if no job remains."""
         self._started_states.pop(jid, None)
         if not self._started_states:
             self.close()

@@ -14,7 +14,7 @@ from typing import Any
 
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Command, Hint
-from metalk8s_expand.platform.salt_calls.files import Fileserver
+from metalk8s_expand.platform.salt_calls.master import Fileserver
 
 
 class FileServer:
@@ -28,12 +28,10 @@ class FileServer:
         self._has_file_cache: dict[tuple[str, str], bool] = {}
 
     def has_sls(self, sls: str, saltenv: str) -> bool:
-        """Return whether a saltenv has this SLS, given by its dotted name."""
         path = sls.replace(".", "/")
         return any(self.has_file(name, saltenv) for name in (f"{path}.sls", f"{path}/init.sls"))
 
     def has_file(self, path: str, saltenv: str) -> bool:
-        """Return whether a saltenv has a file at this path."""
         if (path, saltenv) not in self._has_file_cache:
             with _translate_errors():
                 found = self._server.find_file(path, saltenv)
@@ -41,10 +39,7 @@ class FileServer:
         return self._has_file_cache[path, saltenv]
 
     def read_yaml(self, path: str, saltenv: str) -> Any:
-        """Parse a YAML file of a saltenv, or return None if the file is missing.
-
-        Raises UnreachableError if the file is not valid YAML.
-        """
+        """Parse a YAML file of a saltenv, or return None if the file is missing."""
         import yaml
 
         with _translate_errors():
@@ -68,18 +63,15 @@ class FileServer:
             }
 
     def text(self, path: str, saltenv: str) -> str:
-        """Return the contents of a file. Raises UnreachableError if it is missing."""
         with _translate_errors():
             return Path(self._server.find_file(path, saltenv)["path"]).read_text(encoding="utf-8")
 
     def read_sls(self, sls: str, saltenv: str) -> str:
-        """Return the source of an SLS. Raises UnreachableError if it is missing."""
         path = sls.replace(".", "/")
         name = f"{path}.sls" if self.has_file(f"{path}.sls", saltenv) else f"{path}/init.sls"
         return self.text(name, saltenv)
 
     def saltenvs(self) -> list[str]:
-        """Return the names of all saltenvs, sorted."""
         with _translate_errors():
             return sorted(map(str, self._server.envs()))
 
@@ -90,7 +82,6 @@ class FileServer:
 
 @contextmanager
 def _translate_errors() -> Iterator[None]:
-    """Turn any exception in this block into an UnreachableError about the file server."""
     try:
         yield
     # Each backend can raise any exception of the library behind it.

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.platform.files import replace_file
-from metalk8s_expand.platform.salt_calls.keys import KeyManager
+from metalk8s_expand.platform.salt_calls.master import KeyManager
 from metalk8s_expand.platform.sanitize import sanitize
 
 log = logging.getLogger(__name__)
@@ -35,18 +35,8 @@ class Keys:
         self._opts = dict(opts)
 
     def public_key(self, minion: str) -> tuple[str, str] | None:
-        """Return the state and the PEM text of a minion's key, or None if the master has no key.
-
-        The state is the name of Salt's key directory, such as ``minions`` for an accepted key or
-        ``minions_pre`` for a pending one. Key files are read directly, because Salt would list all
-        keys to find one.
-        """
-        if self._stores_files():
-            return self._read_key_file(minion)
-        for directory, keys in KeyManager(self._opts).read(minion).items():
-            if minion in keys:
-                return str(directory), str(keys[minion])
-        return None
+        """Return the directory, such as ``minions_pre``, and the PEM text of a minion's key."""
+        return next(self._read_keys(minion, KEY_DIRECTORIES), None)
 
     def is_accepted(self, minion: str) -> bool:
         key = self.public_key(minion)
@@ -54,12 +44,7 @@ class Keys:
 
     def read_unaccepted(self, minion: str) -> list[str]:
         """Return the PEM text of each pending, rejected or denied key of a minion."""
-        if self._stores_files():
-            files = [self._read_key_file(minion, [directory]) for directory in UNACCEPTED]
-            return [file[1] for file in files if file]
-        by_directory = KeyManager(self._opts).read(minion)
-        keys = [by_directory.get(directory, {}).get(minion) for directory in UNACCEPTED]
-        return [_get_first_key(key) for key in keys if key]
+        return [key for _, key in self._read_keys(minion, UNACCEPTED)]
 
     def list_denied(self) -> set[str]:
         return set(self._list_names(DENIED))
@@ -68,14 +53,10 @@ class Keys:
         return Path(str(self._opts["pki_dir"])) / DENIED / minion
 
     def public_keys(self, minions: Iterable[str]) -> dict[str, str]:
-        """Map each of these minions to the PEM text of its key, whether accepted or not.
-
-        Minions without a key are omitted. If a minion has several keys, the accepted one takes
-        precedence.
-        """
+        """Return the PEM text of each minion that has a key, preferably of an accepted one."""
         requested = set(minions)
         if self._stores_files():
-            files = {name: self._read_key_file(name) for name in requested}
+            files = {name: self.public_key(name) for name in requested}
             return {name: file[1] for name, file in files.items() if file}
         keys = KeyManager(self._opts)
         known = {
@@ -85,13 +66,13 @@ class Keys:
             return {}
         match: list[str] | str = sorted(known) if len(known) <= MAX_NAMES_PER_MATCH else "*"
         by_directory = keys.read(match)
-        public_keys_by_name: dict[str, str] = {}
         # The accepted keys come last and replace the others.
-        for directory in reversed(KEY_DIRECTORIES):
-            for name, key in by_directory.get(directory, {}).items():
-                if name in known:
-                    public_keys_by_name[str(name)] = _get_first_key(key)
-        return public_keys_by_name
+        return {
+            str(name): _get_first_key(key)
+            for directory in reversed(KEY_DIRECTORIES)
+            for name, key in by_directory.get(directory, {}).items()
+            if name in known
+        }
 
     def accept(self, minion: str) -> bool:
         """Accept a minion's pending key, and return whether the master then has it as accepted."""
@@ -122,50 +103,36 @@ class Keys:
         return bool(matches)
 
     def accepted(self) -> list[str]:
-        """Return the names of all accepted minions."""
         return self._list_names(ACCEPTED)
 
     def _list_names(self, directory: str) -> list[str]:
-        """Return the names of the minions in a key directory.
-
-        The directory is listed directly: Salt 3008 reads every key to list them, which takes
-        over a second for thousands.
-        """
+        """Salt 3008 reads every key to list them, which takes over a second for thousands."""
         if not self._stores_files():
             return list(KeyManager(self._opts).list_names().get(directory, ()))
         # Like Salt, treat a missing or unreadable directory as empty.
-        with suppress(OSError):
-            files = os.scandir(Path(str(self._opts["pki_dir"])) / directory)
-            with files:
-                return sorted(
-                    file.name for file in files if file.is_file() and not file.name.startswith(".")
-                )
+        with suppress(OSError), os.scandir(Path(str(self._opts["pki_dir"])) / directory) as files:
+            return sorted(file.name for file in files if file.is_file() and file.name[0] != ".")
         return []
 
-    def _read_key_file(
-        self, minion: str, directories: Iterable[str] = KEY_DIRECTORIES
-    ) -> tuple[str, str] | None:
-        """Return the directory name and the PEM text of a minion's key file, or None."""
-        if "/" in minion or minion.startswith("."):
-            return None
-        for directory in directories:
-            path = Path(str(self._opts["pki_dir"])) / directory / minion
-            with suppress(OSError):
-                return directory, path.read_text(encoding="utf-8", errors="replace")
-        return None
+    def _read_keys(self, minion: str, directories: Iterable[str]) -> Iterator[tuple[str, str]]:
+        """Files are read directly, because Salt would list all keys to find one."""
+        if not self._stores_files():
+            found = KeyManager(self._opts).read(minion)
+            for directory in directories:
+                if minion in found.get(directory, {}):
+                    yield directory, _get_first_key(found[directory][minion])
+        elif "/" not in minion and not minion.startswith("."):
+            for directory in directories:
+                path = Path(str(self._opts["pki_dir"])) / directory / minion
+                with suppress(OSError):
+                    yield directory, path.read_text(encoding="utf-8", errors="replace")
 
     def _stores_files(self) -> bool:
         """Return whether the master stores keys as files, which is the default in all versions."""
-        cluster_id = self._opts.get("cluster_id")
-        return (
-            not cluster_id
-            and self._opts.get("keys.cache_driver", FILE_CACHE_DRIVER) == FILE_CACHE_DRIVER
-        )
+        driver = self._opts.get("keys.cache_driver", FILE_CACHE_DRIVER)
+        return driver == FILE_CACHE_DRIVER and not self._opts.get("cluster_id")
 
 
 def _get_first_key(key: Any) -> str:
-    """Return ``key`` as a string, or its first element if it is a list.
-
-    Salt 3008 returns a list for denied keys, because one minion name can have several.
-    """
+    """Salt 3008 returns a list for denied keys, because one minion name can have several."""
     return str(key[0] if isinstance(key, (list, tuple)) and key else key)

@@ -37,21 +37,14 @@ def read_master_fingerprint(opts: Mapping[str, Any]) -> str:
 
 
 def get_configured_id(opts: Mapping[str, Any]) -> str:
-    """Return the minion ID of the master's own pillar, based on the master's configuration file.
-
-    Salt compiles a pillar for the master as if it were a minion with an ID such as
-    ``bootstrap_master``. ``get_pillar_id`` derives that ID from ``opts["id"]``. Use this function
-    instead where ``opts["id"]`` is a real minion's ID, as it is while a minion's pillar is
-    compiled.
-    """
+    """Like ``get_pillar_id``, where ``opts["id"]`` is a minion's, as while its pillar compiles."""
     return get_pillar_id({"id": read_master_id(str(opts.get("conf_file")))})
 
 
 def get_pillar_id(opts: Mapping[str, Any]) -> str:
     """Return the ID for which Salt compiles the master's pillar, such as ``bootstrap_master``.
 
-    This is ``opts["id"]``, with the suffix ``_master`` added if it is missing, as it is in the
-    options of salt-ssh and in the master's configuration file.
+    The suffix is missing in the options of salt-ssh, and in the master's configuration file.
     """
     name = str(opts["id"])
     return name if name.endswith(MASTER_SUFFIX) else name + MASTER_SUFFIX

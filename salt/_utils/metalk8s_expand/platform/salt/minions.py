@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
+from datetime import datetime, timezone
 from functools import cached_property, partial
 from typing import Any, TypeVar
 
@@ -20,12 +22,21 @@ from metalk8s_expand.platform.parsing.addresses import parse_address
 from metalk8s_expand.platform.salt import job_cache
 from metalk8s_expand.platform.salt.blackout import BLACKOUT
 from metalk8s_expand.platform.salt.keys import Keys
-from metalk8s_expand.platform.salt.open_jobs import POLL_INTERVAL_S, OpenJob, PrefetchedJobs
-from metalk8s_expand.platform.salt_calls.minions import JobReturns, MinionCache, MinionJob
-from metalk8s_expand.platform.salt_calls.runners import JobCache
+from metalk8s_expand.platform.salt_calls.runners import JobCache, JobReturns, MinionCache, MinionJob
 from metalk8s_expand.platform.sanitize import sanitize, sanitize_json
 
 log = logging.getLogger(__name__)
+
+
+# Salt's non-blocking iterator does not sleep while it waits for returns.
+POLL_INTERVAL_S = 0.02
+# How much later than the first machine a second one with the same minion ID may return.
+SECOND_RETURN_TIMEOUT_S = 2.0
+MAX_RETURNS_PER_MINION = 20
+# On a busy machine, Salt can report an empty queue while an event is waiting.
+MIN_READS = 3
+# A prefetched job that is older no longer says what a minion would return now.
+MAX_PREFETCH_AGE_S = 15.0
 
 # After RESPONSE_TIMEOUT_S, Salt asks the minions that have not returned whether the job is still
 # running. It keeps waiting for those that confirm this within GATHER_JOB_TIMEOUT_S.
@@ -48,6 +59,100 @@ REQUEST_TIMEOUT = "Salt request timed out"
 Result = TypeVar("Result")
 
 
+class OpenJob:
+    """A job that has just been published. Its values are not sanitized yet."""
+
+    def __init__(self, source: JobReturns, minions: Sequence[str]) -> None:
+        self._source = source
+        self.minions = frozenset(minions)
+        self.published_at = time.monotonic()
+        self._values: dict[str, list[Any]] = {}
+        self._first_arrivals: dict[str, float] = {}
+        self._has_been_read = False
+
+    def get_id(self) -> str:
+        return self._source.get_job_id()
+
+    def read_first_returns(self) -> dict[str, Any]:
+        """Return the first value of each minion that has returned so far."""
+        # Salt takes a tenth of a second to find that there is no further event.
+        if missing := self.minions.difference(self._values):
+            self._receive(awaited=missing)
+        return {minion: values[0] for minion, values in self._values.items()}
+
+    def wait_for_all_returns(self, minions: Collection[str], timeout_s: float) -> dict[str, Any]:
+        """Return the values of every machine that responds for one of these minions."""
+        for reads in itertools.count(1):
+            self._receive()
+            returned = self._values.keys() & minions
+            if len(returned) == len(minions):
+                timeout_s = SECOND_RETURN_TIMEOUT_S
+            arrivals = [self._first_arrivals[minion] for minion in returned]
+            silent_s = time.monotonic() - max([self.published_at, *arrivals])
+            if reads >= MIN_READS and silent_s > timeout_s:
+                break
+            time.sleep(POLL_INTERVAL_S)
+        return {minion: self._values[minion] for minion in returned}
+
+    def close(self) -> None:
+        self._source.close()
+
+    def _receive(self, awaited: Collection[str] = ()) -> None:
+        for minion, value, stamp in self._source.read(list(awaited)):
+            if minion not in self.minions:
+                continue
+            # A later event is only old if the bus lags, which delays a second machine's too.
+            age_s = 0.0 if self._has_been_read else _compute_age(stamp)
+            self._first_arrivals.setdefault(minion, time.monotonic() - age_s)
+            values = self._values.setdefault(minion, [])
+            if len(values) < MAX_RETURNS_PER_MINION:
+                values.append(value)
+        self._has_been_read = True
+
+
+class PrefetchedJobs:
+    """The open jobs that later calls may use instead of their own, by function.
+
+    A minion takes half a second for any job, and the wait for a second machine with its ID adds two
+    seconds. A command that knows what it will ask can publish that job early, and work meanwhile.
+    """
+
+    def __init__(self) -> None:
+        self._jobs: dict[str, OpenJob] = {}
+
+    def add(self, function: str, job: OpenJob) -> None:
+        """Store a job. The caller must first ``discard`` any earlier one."""
+        self._jobs[function] = job
+
+    def discard(self, function: str) -> None:
+        if job := self._jobs.pop(function, None):
+            job.close()
+
+    def find(self, function: str) -> OpenJob | None:
+        job = self._jobs.get(function)
+        return job if job and time.monotonic() - job.published_at < MAX_PREFETCH_AGE_S else None
+
+    def is_collecting(self, function: str, minions: Collection[str]) -> bool:
+        """Return whether a job for these minions is too recent to have all its returns."""
+        job = self._jobs.get(function)
+        if job is None or not job.minions.issuperset(minions):
+            return False
+        return time.monotonic() - job.published_at < SECOND_RETURN_TIMEOUT_S
+
+    def close(self) -> None:
+        while self._jobs:
+            self._jobs.popitem()[1].close()
+
+
+def _compute_age(stamp: str) -> float:
+    """Return how long an event has waited to be read. The master stamps it in UTC."""
+    try:
+        fired_at = datetime.fromisoformat(stamp).replace(tzinfo=timezone.utc)
+    except ValueError:
+        return 0.0
+    return max(0.0, time.time() - fired_at.timestamp())
+
+
 class Silence(StrEnum):
     """Why the master cannot reach a minion."""
 
@@ -67,7 +172,7 @@ class RetryPolicy:
 
 
 class Minions:
-    """Runs jobs on the minions of this master."""
+    """Runs jobs on minions. Raises UnreachableError if the master cannot publish one."""
 
     def __init__(
         self,
@@ -80,7 +185,6 @@ class Minions:
         self._prefetched = prefetched
 
     def accepted(self, names: Iterable[str] | None = None) -> set[str]:
-        """Return the minions with an accepted key, optionally restricted to ``names``."""
         known = set(Keys(self._opts).accepted())
         return known if names is None else known.intersection(names)
 
@@ -112,21 +216,17 @@ class Minions:
         waits_if_silent: bool = False,
         parse: Callable[[object], object] = lambda result: result,
     ) -> dict[str, Any]:
-        """Run a Salt execution function on these minions, and return the results by minion name.
+        """Run a function, and return the sanitized results, which may be Salt's error strings.
 
-        A minion that has no accepted key or does not return has no entry. A result may be one of
-        Salt's error strings. Control characters in results are escaped.
-
-        Salt gives up on an unresponsive minion after a few seconds, so the call takes about as long
-        as the function does, and never more than ``limit_s`` seconds. A job that hangs keeps
-        running on its minion. Raises UnreachableError if the master cannot publish the job.
-
-        With ``waits_if_silent``, an unresponsive minion also gets ``limit_s`` seconds. ``parse``
-        converts each result before its long strings are truncated.
+        A minion that has no accepted key or does not return has no entry. Salt gives up on an
+        unresponsive one after a few seconds, unless ``waits_if_silent``. The call never takes more
+        than ``limit_s``, and a job that hangs keeps running on its minion. ``parse`` converts each
+        result before its long strings are truncated.
         """
         accepted = self.accepted()
         targets = [minion for minion in minions if minion in accepted]
-        prefetched = {} if arguments else self._read_prefetched(function)
+        open_job = self._prefetched.find(function) if self._prefetched and not arguments else None
+        prefetched = open_job.read_first_returns() if open_job else {}
         returns = {minion: parse(prefetched[minion]) for minion in targets if minion in prefetched}
         if len(returns) == len(targets):
             # Without any target, Salt would also print on stdout that no minion matched.
@@ -180,11 +280,7 @@ class Minions:
     def send_job(
         self, minions: Sequence[str], function: str, arguments: Sequence[Any], timeout_s: float
     ) -> tuple[str, dict[str, Any]]:
-        """Publish a job to accepted minions. Return its ID, and the results within ``timeout_s``.
-
-        ``read_returns`` finds the later ones. Raises UnreachableError if the master cannot publish
-        the job.
-        """
+        """Return a new job's ID and its results so far. ``read_returns`` finds the later ones."""
 
         publish = partial(self._open_job, minions, function, arguments, RESPONSE_TIMEOUT_S)
         with closing(self._publish(minions, publish)) as job:
@@ -208,9 +304,8 @@ class Minions:
         """Run a quick function on accepted minions, and return every machine's result by minion ID.
 
         ``timeout_s`` limits the wait for the next minion that has not returned yet.
-        Raises UnreachableError if the master cannot publish the job.
         """
-        prefetched = self._find_prefetched(function)
+        prefetched = self._prefetched and self._prefetched.find(function)
         if prefetched and prefetched.minions.issuperset(minions):
             return dict(sanitize_json(prefetched.wait_for_all_returns(minions, timeout_s)))
         returns: dict[str, list[Any]] = {}
@@ -241,13 +336,6 @@ class Minions:
     def _minion_cache(self) -> MinionCache:
         return MinionCache(dict(self._opts))
 
-    def _find_prefetched(self, function: str) -> OpenJob | None:
-        return self._prefetched.find(function) if self._prefetched else None
-
-    def _read_prefetched(self, function: str) -> dict[str, Any]:
-        job = self._find_prefetched(function)
-        return job.read_first_returns() if job else {}
-
     def _open_job(
         self, minions: Sequence[str], function: str, arguments: Sequence[Any], timeout_s: int | None
     ) -> OpenJob:
@@ -268,7 +356,6 @@ class Minions:
 
 
 def list_grain_addresses(grains: Mapping[str, Any]) -> tuple[str, ...]:
-    """Return the valid IP addresses in a minion's grains."""
     lists = [grains[key] for key in ("ipv4", "ipv6") if isinstance(grains.get(key), list)]
     parsed = [parse_address(text) for texts in lists for text in texts]
     return tuple(str(address) for address in parsed if address)
@@ -292,11 +379,7 @@ def _build_publish_error(
 
 
 def find_unreachable_minions(minions: Minions, names: Sequence[str]) -> dict[str, Silence]:
-    """Ping these minions up to twice, and map the name of each unreachable one to the reason.
-
-    They are pinged in batches, and a batch takes about ten seconds if one of its minions is down.
-    Raises UnreachableError if the master cannot publish a job.
-    """
+    """Ping these minions up to twice. A batch takes about ten seconds if one of them is down."""
     accepted = minions.accepted(names)
     remaining = [name for name in names if name in accepted]
     returns: dict[str, Any] = {}
@@ -312,5 +395,4 @@ def find_unreachable_minions(minions: Minions, names: Sequence[str]) -> dict[str
 
 
 def find_unresponsive_minions(minions: Minions, names: Sequence[str]) -> list[str]:
-    """Return the names of the minions that cannot run a job, for whichever reason."""
     return list(find_unreachable_minions(minions, names))

@@ -25,8 +25,6 @@ MAX_PENDING_JOBS = 30
 
 @dataclass(frozen=True)
 class Return:
-    """What one minion has returned."""
-
     value: object
     # When the job was published, by the monotonic clock.
     sent_at: float

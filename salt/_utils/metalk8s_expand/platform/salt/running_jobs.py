@@ -55,10 +55,6 @@ class RunnerProcess:
         return names_us and self.is_forked_orchestration
 
     def runs_job(self, job: str) -> bool:
-        """Return whether this process runs the Salt job with this ID.
-
-        The ID is taken from the job's file in Salt's ``proc`` directory, or from the process title.
-        """
         return self.job == job or any(f"jid={job})" in word for word in self.command)
 
 
@@ -67,9 +63,8 @@ def list_runners(opts: Mapping[str, Any], proc: str = "/proc") -> list[RunnerPro
 
     If a job has several processes, only the one with the lowest PID is returned.
     """
-    runners_by_pid: dict[int, RunnerProcess] = {}
-    for runner in (*_scan_command_lines(proc), *_scan_job_files(opts)):
-        runners_by_pid[runner.pid] = runner
+    found = (*_scan_command_lines(proc), *_scan_job_files(opts))
+    runners_by_pid = {runner.pid: runner for runner in found}
     own_pids = _list_own_pids()
     if not has_job_titles():
         pids = [int(directory.name) for directory in _list_process_directories(proc)]
@@ -111,7 +106,6 @@ def _list_own_pids() -> set[int]:
 
 
 def _scan_job_files(opts: Mapping[str, Any]) -> Iterator[RunnerProcess]:
-    """Yield the runner jobs that Salt records as running in its ``proc`` cache directory."""
     for job in list_job_files(dict(opts)):
         function = str(job.get("fun", ""))
         if not function.startswith(RUNNER_FUNCTION_PREFIX):
@@ -156,7 +150,6 @@ def _flatten_arguments(value: object) -> Iterator[str]:
 
 
 def _scan_command_lines(proc: str) -> Iterator[RunnerProcess]:
-    """Yield the runner processes in our PID namespace, recognized by their command lines."""
     for directory in _list_process_directories(proc):
         try:
             raw_command_line = (directory / "cmdline").read_bytes()

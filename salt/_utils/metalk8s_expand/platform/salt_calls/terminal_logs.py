@@ -26,7 +26,6 @@ def is_salt_run(opts: Mapping[str, Any]) -> bool:
 
 
 def logs_to_terminal(handler: logging.Handler, *extra_streams: TextIO) -> bool:
-    """Return whether the handler writes to stdout, stderr or one of ``extra_streams``."""
     streams = (sys.stderr, sys.stdout, *extra_streams)
     return isinstance(handler, logging.StreamHandler) and handler.stream in streams
 

@@ -16,7 +16,7 @@ class SshClient:
     """Runs commands and scripts on hosts. It keeps no connections, so threads can share it."""
 
     def run(self, target: Target, arguments: Sequence[str], timeout: float = 10.0) -> ProcessResult:
-        """Run an idempotent command. See ``command.run`` for the timeout and the errors."""
+        """Run an idempotent command. A failure takes a few more seconds to diagnose."""
         return command.run(target, arguments, timeout=timeout)
 
     def run_script(
@@ -37,9 +37,9 @@ class SshClient:
         return ScriptResult(target.name, script, process)
 
     def try_copy(self, target: Target, timeout: float) -> str:
-        """Copy a file as salt-ssh does, and delete it. See ``file_copy.try_copy``."""
+        """Copy a file as salt-ssh does, and delete it. Return scp's error, or "" on success."""
         return file_copy.try_copy(target, timeout)
 
     def scan_keys(self, target: Target, timeout: float) -> Scan:
-        """Fetch a host's public keys without logging in. See ``key_scan.scan`` for the errors."""
+        """Fetch a host's public keys without logging in. A silent host has none."""
         return key_scan.scan(target, timeout)

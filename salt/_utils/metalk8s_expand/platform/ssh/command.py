@@ -13,8 +13,15 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from metalk8s_expand.platform.sanitize import sanitize
-from metalk8s_expand.platform.ssh import known_messages, process, proxy
-from metalk8s_expand.platform.ssh.diagnosis import SSH_ERROR_EXIT_CODE, LoginDiagnoser, build_error
+from metalk8s_expand.platform.ssh import known_messages, process
+from metalk8s_expand.platform.ssh.diagnosis import (
+    SSH_ERROR_EXIT_CODE,
+    LoginDiagnoser,
+    build_error,
+    diagnose_proxied_login,
+    require_openssh,
+    trace_login,
+)
 from metalk8s_expand.platform.ssh.failures import SSHFailure
 from metalk8s_expand.platform.ssh.process import ProcessResult, TimeBudget
 from metalk8s_expand.platform.ssh.target import Target
@@ -45,24 +52,17 @@ SUDO_PREFIX = "sudo -n -- "
 def run(
     target: Target, command: Sequence[str], stdin: str = "", timeout: float = 10.0
 ) -> ProcessResult:
-    """Run a command on a host over SSH, and return its exit code and output.
+    """Run a command, which must be idempotent: it is retried if sshd is slow to send its banner.
 
-    The command must be idempotent, because it is retried if sshd is slow to send its banner. The
-    call takes at most ``timeout`` seconds, plus a few more to diagnose a failure. Raises
-    UnreachableError with a ``cause`` if the connection or the login fails, or if the command times
-    out.
+    Raises UnreachableError with a ``cause`` if the connection or the login fails, or the command
+    times out. The diagnosis takes a few seconds beyond ``timeout``.
     """
     arguments = ["sudo", "-n", "--", *command] if target.sudo else command
-    try:
+    with require_openssh(target):
         return _run(target, shlex.join(arguments), stdin, timeout)
-    except FileNotFoundError as exc:
-        raise build_error(
-            target, SSHFailure("openssh-missing", f"{exc.filename} does not exist on the master")
-        ) from exc
 
 
 def _run(target: Target, command: str, stdin: str, timeout: float) -> ProcessResult:
-    """Run a shell command over SSH, retry once if sshd is slow, and diagnose any failure."""
     budget = TimeBudget(timeout)
     connect_timeout = min(RETRY_WINDOW_S, timeout)
     result = _attempt(target, command, stdin, budget, connect_timeout)
@@ -109,16 +109,11 @@ def _retry_through_proxy(
     timeout: float,
     banner_is_late: bool,
 ) -> ProcessResult:
-    """Handle a failed SSH attempt on a host that is behind ProxyJump or ProxyCommand.
-
-    ``first`` is the result of that attempt. If it timed out waiting for sshd's banner, the proxy
-    may just be slow, so the command is run again and its result is returned. If it failed for
-    another reason, or the retry fails too, this raises UnreachableError with the diagnosed cause.
-    """
+    """Diagnose the failed ``first`` attempt, or repeat it if the proxy may just be slow."""
     target = diagnosis.target
     # The proxy setting is not logged: a ProxyCommand may contain credentials.
     log.debug("SSH to %s: tracing the login through its proxy", sanitize(target.name))
-    login = proxy.trace_login(diagnosis, command, stdin) if banner_is_late else None
+    login = trace_login(diagnosis, command, stdin) if banner_is_late else None
     last = login.result if login else first
     if _has_completed(last):
         return last
@@ -129,34 +124,24 @@ def _retry_through_proxy(
         # The first attempt waited RETRY_WINDOW_S for the banner. With less time, this one could
         # miss an sshd that responded then.
         diagnosis.budget.at_least(RETRY_WINDOW_S + DIAGNOSIS_TIMEOUT_S)
-        login = proxy.trace_login(diagnosis, "true")
+        login = trace_login(diagnosis, "true")
     elif login.authenticated and last.returncode == SSH_ERROR_EXIT_CODE:
         failure = SSHFailure("connection-lost", "the connection was closed after the login")
         raise build_error(target, failure, output=last.stderr)
     diagnosis.budget.at_least(DIAGNOSIS_TIMEOUT_S)
     output = login.output if banner_is_late else first.stderr
-    raise build_error(target, proxy.diagnose(diagnosis, first, login), output=output)
+    raise build_error(target, diagnose_proxied_login(diagnosis, first, login), output=output)
 
 
 def _attempt(
     target: Target, command: str, stdin: str, budget: TimeBudget, connect_timeout: float
 ) -> ProcessResult:
-    arguments = [
-        *target.build_ssh_command(connect_timeout=connect_timeout),
-        "--",
-        target.host,
-        command,
-    ]
-    result = process.run(arguments, budget, stdin)
+    openssh = target.build_ssh_command(connect_timeout=connect_timeout)
+    result = process.run([*openssh, "--", target.host, command], budget, stdin)
     # The command, its input and its output may contain secrets and must not be logged.
     outcome = "killed" if result.returncode is None else f"exit code {result.returncode}"
-    log.debug(
-        "SSH to %s (%s): %s after %.1f s",
-        sanitize(target.name),
-        sanitize(target.description),
-        outcome,
-        result.elapsed,
-    )
+    host = f"{sanitize(target.name)} ({sanitize(target.description)})"
+    log.debug("SSH to %s: %s after %.1f s", host, outcome, result.elapsed)
     return result
 
 
@@ -168,10 +153,8 @@ def _has_completed(result: ProcessResult) -> bool:
 def _diagnose_killed_process(result: ProcessResult, timeout: float) -> SSHFailure | None:
     """Return why we had to kill ssh, or None if it exited by itself."""
     if result.flooded:
-        return SSHFailure(
-            "output-flood",
-            f"it prints endless output: {sanitize(result.stdout or result.stderr, 80)}",
-        )
+        output = sanitize(result.stdout or result.stderr, 80)
+        return SSHFailure("output-flood", f"it prints endless output: {output}")
     if result.returncode is not None:
         return None
     if result.stdout:
@@ -186,11 +169,7 @@ def _diagnose_killed_process(result: ProcessResult, timeout: float) -> SSHFailur
 
 
 def run_python(target: Target, source: str, argument: str, timeout: float) -> ProcessResult:
-    """Run Python source code on a host over SSH, with ``argument`` as its only argument.
-
-    The source is passed on standard input, so no file is copied to the host. Timeouts and errors
-    are the same as for ``run``.
-    """
+    """Pass ``source`` on standard input, so that no file is copied to the host."""
     arguments = ["/bin/sh", "-c", build_python_launcher(target.sudo), "sh", argument]
     # As in salt-ssh, only the Python interpreter runs under sudo, not the shell that starts it:
     # sudoers may permit nothing else.

@@ -3,21 +3,26 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+import os
+import re
+import stat
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
+from tempfile import NamedTemporaryFile
 
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.sanitize import sanitize
-from metalk8s_expand.platform.ssh import host_keys, known_messages
+from metalk8s_expand.platform.ssh import host_keys, known_messages, process
 from metalk8s_expand.platform.ssh.failures import CAUSES_IN_SSHD_LOG, SSHD_LOG, SSHFailure
 from metalk8s_expand.platform.ssh.port_probe import probe_port
-from metalk8s_expand.platform.ssh.private_key import find_private_key_problem, read_key_fingerprint
 from metalk8s_expand.platform.ssh.process import ProcessResult, TimeBudget, run
 from metalk8s_expand.platform.ssh.target import Target
 
 log = logging.getLogger(__name__)
+
 
 # OpenSSH exits with this code for all of its own errors. A remote command can return it too.
 SSH_ERROR_EXIT_CODE = 255
@@ -27,6 +32,11 @@ KEY_EXCHANGE_STARTED = "SSH2_MSG_KEXINIT sent"
 KEY_EXCHANGE_FINISHED = "SSH2_MSG_NEWKEYS received"
 # For these causes, OpenSSH prints a framed warning of many lines that says less than our message.
 CAUSES_WITH_BANNER = ("host-key-changed", "host-key-revoked", "key-file-mode")
+
+BANNER_RECEIVED = re.compile(r"^debug1: Remote protocol version ", re.MULTILINE)
+AUTHENTICATED = re.compile(r"^(Authenticated to |debug1: Authentication succeeded)", re.MULTILINE)
+HOST_KEY_REJECTED = "Host key verification failed"
+PERMISSION_DENIED = "Permission denied ("
 
 
 def parse_config(output: str) -> dict[str, str]:
@@ -58,11 +68,7 @@ def find_hanging_key_exchange(result: ProcessResult, debug_log: str) -> SSHFailu
 def build_error(
     target: Target, failure: SSHFailure, *other_failures: SSHFailure, output: str = ""
 ) -> UnreachableError:
-    """Build the UnreachableError for a diagnosed SSH failure, with a hint on how to fix it.
-
-    The message quotes ``output``, which is what OpenSSH printed. Any ``other_failures`` of the same
-    host are listed below it.
-    """
+    """``output`` is what OpenSSH printed. ``other_failures`` of the host are listed below it."""
     log.debug("SSH to %s failed: %s", sanitize(target.name), failure.cause)
     message = f"SSH to {target.description}: {failure.message}"
     lines = [line.strip() for line in output.splitlines() if line.strip()]
@@ -82,13 +88,18 @@ def build_error(
     )
 
 
+@contextmanager
+def require_openssh(target: Target) -> Iterator[None]:
+    try:
+        yield
+    except FileNotFoundError as error:
+        failure = SSHFailure("openssh-missing", f"{error.filename} does not exist on the master")
+        raise build_error(target, failure) from error
+
+
 @dataclass
 class LoginDiagnoser:
-    """Runs the checks that narrow down why an SSH login to one host failed.
-
-    It holds what the checks need: the host's connection settings (``target``) and the time that
-    they may still take (``budget``). The checks report what they find as an ``SSHFailure``.
-    """
+    """Runs the checks that narrow down why an SSH login to one host failed."""
 
     target: Target
     budget: TimeBudget
@@ -96,12 +107,7 @@ class LoginDiagnoser:
     config: dict[str, str] = field(default_factory=dict)
 
     def diagnose_network(self, seconds: float) -> SSHFailure | None:
-        """Connect to the SSH port, and return why sshd sends no banner within ``seconds``.
-
-        Returns None if the banner arrives, or if the host is behind a proxy and cannot be tested
-        this way. Also stores OpenSSH's effective options in ``config``, which the other checks
-        need.
-        """
+        """Return why sshd sends no banner within ``seconds``. Behind a proxy, that is unknown."""
         result = run([*self.target.build_ssh_command(), "-G", "--", self.target.host], self.budget)
         if result.returncode == SSH_ERROR_EXIT_CODE:
             return SSHFailure("options-refused", "OpenSSH does not accept its options")
@@ -115,11 +121,7 @@ class LoginDiagnoser:
             return probe_port(host, port, family, min(seconds, self.budget.left))
 
     def diagnose_login(self, output: str = "") -> SSHFailure:
-        """Return why a login without a proxy failed even though sshd responds.
-
-        This checks the host key, then the master's private key file, and finally logs in again.
-        ``output`` is what OpenSSH printed for the failed login.
-        """
+        """Return why a direct login failed with this ``output``, although sshd responds."""
         # The configuration is empty if ``ssh -G`` timed out.
         failure = host_keys.find_host_key_problem(self.config, self.budget) if self.config else None
         failure = failure or self.diagnose_key_file()
@@ -132,11 +134,7 @@ class LoginDiagnoser:
         return failure
 
     def diagnose_key_exchange(self) -> SSHFailure | None:
-        """Return a failure if the login hangs during the key exchange, or None.
-
-        The key exchange sends the first full-size packets, so a hang there suggests an MTU
-        problem.
-        """
+        """The key exchange sends the first full-size packets, so a hang suggests an MTU problem."""
         openssh = self.target.build_ssh_command("LogLevel=DEBUG")
         result = run([*openssh, "--", self.target.host, "true"], self.budget)
         return find_hanging_key_exchange(result, result.stderr)
@@ -146,17 +144,11 @@ class LoginDiagnoser:
         return describe_proxy(self.config)
 
     def diagnose_key_file(self) -> SSHFailure | None:
-        """Return what is wrong with the master's private key file, or None."""
         path = self.target.key_path
         return find_private_key_problem(path, self.budget) if path else None
 
     def describe_session(self, returncode: int) -> SSHFailure:
-        """Explain why an SSH command failed, given that sshd then accepted a test login.
-
-        ``returncode`` is the exit code of that test, ``ssh HOST true``. Zero suggests that the
-        original command lost its connection; anything else means that the account cannot run
-        commands.
-        """
+        """Explain a failed command by the exit code of a later ``ssh HOST true`` that logged in."""
         if returncode == 0:
             return SSHFailure(
                 "connection-lost",
@@ -194,3 +186,141 @@ class LoginDiagnoser:
             return self.describe_session(result.returncode)
         # A host may block the second login because the first one failed.
         return self.describe_rejected_login(f"{result.stderr}\n{first_output}")
+
+
+@dataclass(frozen=True)
+class TracedLogin:
+    """A login with a debug log, which shows how far it got behind a proxy.
+
+    The master cannot probe a port or scan host keys there. The log is a separate file, because a
+    jump host's ssh prints the same messages about its own login in ``result.stderr``.
+    """
+
+    result: ProcessResult
+    log: str
+
+    @property
+    def reached_sshd(self) -> bool:
+        return BANNER_RECEIVED.search(self.log) is not None
+
+    @property
+    def authenticated(self) -> bool:
+        return AUTHENTICATED.search(self.log) is not None
+
+    @property
+    def output(self) -> str:
+        """What the proxy and OpenSSH reported, without debug messages."""
+        messages = [line for line in self.log.splitlines() if not line.startswith("debug")]
+        return "\n".join([self.result.stderr, *messages])
+
+
+def trace_login(diagnosis: LoginDiagnoser, command: str, stdin: str = "") -> TracedLogin:
+    """Run a command over SSH with OpenSSH's debug logging."""
+    target = diagnosis.target
+    budget = diagnosis.budget
+    openssh = target.build_ssh_command("LogLevel=DEBUG", connect_timeout=budget.left)
+    with NamedTemporaryFile(prefix="metalk8s-expand-ssh-") as log:
+        arguments = [*openssh, "-E", log.name, "--", target.host, command]
+        result = process.run(arguments, budget, stdin)
+        return TracedLogin(result, log.read(process.MAX_OUTPUT_BYTES).decode(errors="replace"))
+
+
+def diagnose_proxied_login(
+    diagnosis: LoginDiagnoser, first: ProcessResult, login: TracedLogin
+) -> SSHFailure:
+    """Return why a login failed. ``first`` is the original attempt, which has no debug log.
+
+    The cause is ``ssh-failed`` only if the host's sshd was not reached: a removal takes every other
+    cause from here as proof that the host is running.
+    """
+    if not login.reached_sshd:
+        if failure := _diagnose_first_attempt(diagnosis, first):
+            return failure
+        outcome = "timed out" if login.result.returncode is None else "failed"
+        message = (
+            f"the connection through {diagnosis.proxy} {outcome} before the host's sshd responded"
+        )
+        failure = SSHFailure("ssh-failed", message)
+        return known_messages.add_jump_host_hint(failure, login.result.stderr)
+    failure = _diagnose_response(diagnosis, first, login)
+    if failure.cause == "connection-lost":
+        # The second login worked, so a busy jump host may have dropped the first.
+        return known_messages.add_jump_host_hint(failure, first.stderr)
+    return failure
+
+
+def _diagnose_response(
+    diagnosis: LoginDiagnoser, first: ProcessResult, login: TracedLogin
+) -> SSHFailure:
+    """Return why a login failed after it got through the proxy and reached the host's sshd."""
+    if HOST_KEY_REJECTED in login.log:
+        return host_keys.describe_rejection(diagnosis.config, login.log, diagnosis.budget)
+    if failure := find_hanging_key_exchange(login.result, login.log):
+        return failure
+    if login.result.returncode is None or first.returncode is None:
+        return SSHFailure("login-time-out", "sshd responds, but the login does not finish in time")
+    if login.authenticated:
+        return diagnosis.describe_session(login.result.returncode)
+    if KEY_EXCHANGE_FINISHED not in login.log:
+        failure = known_messages.recognize_login_failure(login.log, diagnosis.target.user)
+        message = "sshd sends its banner, but the key exchange is aborted"
+        return failure or SSHFailure("connection-closed", message)
+    return diagnosis.diagnose_key_file() or diagnosis.describe_rejected_login(login.output)
+
+
+def _diagnose_first_attempt(diagnosis: LoginDiagnoser, first: ProcessResult) -> SSHFailure | None:
+    """Return why the first login failed if its output shows that it reached sshd, or else None.
+
+    This is for when the second login, with debug logging, did not reach sshd. A host may block a
+    client after one failed login, as fail2ban and PerSourcePenalties do.
+    """
+    if first.stdout:
+        return SSHFailure("connection-lost", "the connection was closed while the command ran")
+    # If a jump host rejects the login, OpenSSH's error about the lost proxy follows that message.
+    last_line = first.stderr.strip().rpartition("\n")[2]
+    if HOST_KEY_REJECTED in last_line:
+        return host_keys.describe_rejection(diagnosis.config, first.stderr, diagnosis.budget)
+    if PERMISSION_DENIED in last_line:
+        return diagnosis.diagnose_key_file() or diagnosis.describe_rejected_login(last_line)
+    return None
+
+
+def find_private_key_problem(path: str, budget: TimeBudget) -> SSHFailure | None:
+    """Return why OpenSSH cannot use this key file, or None."""
+    if problem := _find_access_problem(path):
+        return problem
+    # Loading the key with an empty passphrase fails if it is encrypted or invalid.
+    result = run(["ssh-keygen", "-y", "-P", "", "-f", path], budget)
+    if result.returncode in {0, None}:
+        return None
+    if "passphrase" in result.stderr.rpartition(":")[2]:
+        message = f"the key file {path} is encrypted with a passphrase"
+        return SSHFailure("key-file-passphrase", message)
+    return SSHFailure("key-file-invalid", f"{path} contains no private key that OpenSSH can read")
+
+
+def read_key_fingerprint(path: str, budget: TimeBudget) -> str:
+    """Return the fingerprint that ``ssh-keygen -l`` prints for this file, or "unreadable"."""
+    result = run(["ssh-keygen", "-lf", path], budget)
+    return result.stdout.split()[1] if result.returncode == 0 else "unreadable"
+
+
+def _find_access_problem(path: str) -> SSHFailure | None:
+    try:
+        status = os.stat(path)
+    except (FileNotFoundError, NotADirectoryError):
+        return SSHFailure("key-file-missing", f"the key file {path} does not exist")
+    except OSError as exc:
+        message = f"the key file {path} cannot be accessed: {exc.strerror}"
+        return SSHFailure("key-file-unreadable", message)
+    if not stat.S_ISREG(status.st_mode):
+        return SSHFailure("key-file-invalid", f"{path} is not a regular file")
+    if not os.access(path, os.R_OK):
+        message = f"the key file {path} cannot be read by the user with the ID {os.getuid()}"
+        return SSHFailure("key-file-unreadable", message)
+    # OpenSSH checks the mode only if the current user owns the file.
+    mode = stat.S_IMODE(status.st_mode)
+    if status.st_uid == os.getuid() and mode & 0o077:
+        message = f"the key file {path} is accessible to other users (mode {mode:04o})"
+        return SSHFailure("key-file-mode", message)
+    return None

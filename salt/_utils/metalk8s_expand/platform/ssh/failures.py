@@ -196,18 +196,14 @@ class SSHFailure:
         login = ["ssh", "-p", str(target.port), f"{target.user}@{target.host}"]
         if target.key_path:
             login[1:1] = ["-i", target.key_path]
+        is_read_only = key.startswith(READ_ONLY_DIRECTORY)
         values = {
             "port": target.port,
             "key": shlex.quote(key) if target.key_path else key,
-            "key_machine": _describe_machine(key),
+            "key_machine": "the bootstrap node" if is_read_only else "the master",
             "login_command": shlex.join(login),
             "host_keys_command": build_command("host_keys", target.name).text,
             **{name: shlex.quote(word) for name, word in words.items()},
         }
         template = Hint(self.hint or HINTS[self.cause])
         return template.transform(lambda text: text.format_map(values))
-
-
-def _describe_machine(path: str) -> str:
-    """Return where the operator can change this file of the Salt master."""
-    return "the bootstrap node" if path.startswith(READ_ONLY_DIRECTORY) else "the master"

@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from metalk8s_expand.platform.parsing.addresses import join_host_port
 from metalk8s_expand.platform.ssh import command, process
-from metalk8s_expand.platform.ssh.diagnosis import build_error
+from metalk8s_expand.platform.ssh.diagnosis import build_error, require_openssh
 from metalk8s_expand.platform.ssh.failures import SSHFailure
 from metalk8s_expand.platform.ssh.process import ProcessResult, TimeBudget
 from metalk8s_expand.platform.ssh.target import Target
@@ -46,8 +46,5 @@ def _copy(target: Target, path: str, timeout: float) -> ProcessResult:
     # scp separates a path from its host as a URL separates a port.
     destination = join_host_port(target.host, path)
     options = target.build_options(connect_timeout=timeout)
-    try:
+    with require_openssh(target):
         return process.run(["scp", *options, "--", SAMPLE_FILE, destination], TimeBudget(timeout))
-    except FileNotFoundError as error:
-        failure = SSHFailure("openssh-missing", "scp does not exist on the master")
-        raise build_error(target, failure) from error

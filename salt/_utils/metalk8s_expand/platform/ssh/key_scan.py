@@ -13,7 +13,12 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from metalk8s_expand.platform.ssh import host_keys, known_messages, process
-from metalk8s_expand.platform.ssh.diagnosis import build_error, describe_proxy, parse_config
+from metalk8s_expand.platform.ssh.diagnosis import (
+    build_error,
+    describe_proxy,
+    parse_config,
+    require_openssh,
+)
 from metalk8s_expand.platform.ssh.failures import SSHFailure
 from metalk8s_expand.platform.ssh.host_keys import HostKey
 from metalk8s_expand.platform.ssh.port_probe import probe_port
@@ -56,19 +61,12 @@ class Scan:
 
 
 def scan(target: Target, timeout: float) -> Scan:
-    """Fetch the public SSH host keys that the host offers within ``timeout`` seconds.
-
-    The result has no keys if the host does not respond. Raises UnreachableError if OpenSSH is
-    missing or rejects its configuration.
-    """
-    try:
-        return _scan(target, TimeBudget(timeout))
-    except FileNotFoundError as exc:
-        failure = SSHFailure("openssh-missing", f"{exc.filename} does not exist on the master")
-        raise build_error(target, failure) from exc
+    """Raises UnreachableError if OpenSSH is missing or rejects its configuration."""
+    with require_openssh(target):
+        return _scan_target(target, TimeBudget(timeout))
 
 
-def _scan(target: Target, budget: TimeBudget) -> Scan:
+def _scan_target(target: Target, budget: TimeBudget) -> Scan:
     result = process.run([*target.build_ssh_command(), "-G", "--", target.host], budget)
     if result.returncode != 0:
         rejection = SSHFailure("options-refused", "OpenSSH cannot evaluate its configuration")
@@ -92,10 +90,7 @@ def _scan(target: Target, budget: TimeBudget) -> Scan:
 def _scan_with_ssh(
     target: Target, config: Mapping[str, str], budget: TimeBudget
 ) -> tuple[list[HostKey], str]:
-    """Collect a host's keys by running ``ssh`` once for each type of key.
-
-    Returns the keys and, if there are none, the error output of the first attempt.
-    """
+    """Return a host's keys and, if there are none, the error output of the first attempt."""
     options = list(SCAN_OPTIONS)
     # OpenSSH does not save a key that this command returns. Before 8.5, it rejects the option.
     if "knownhostscommand" in config:
@@ -106,13 +101,8 @@ def _scan_with_ssh(
         for number, algorithms in enumerate(KEY_FAMILIES):
             known_hosts = Path(directory) / str(number)
             known_hosts.touch()
-            family_options = (
-                f"UserKnownHostsFile={known_hosts}",
-                f"HostKeyAlgorithms={algorithms}",
-            )
-            openssh = target.build_ssh_command(
-                *family_options, *options, connect_timeout=budget.left
-            )
+            own = (f"UserKnownHostsFile={known_hosts}", f"HostKeyAlgorithms={algorithms}")
+            openssh = target.build_ssh_command(*own, *options, connect_timeout=budget.left)
             result = process.run([*openssh, "-N", "--", target.host], budget)
             outputs.append(result.stderr)
             offered = host_keys.parse_keys(known_hosts.read_text(errors="replace"))

@@ -117,7 +117,6 @@ def recognize_login_failure(output: str, user: str) -> SSHFailure | None:
 
 
 def is_key_rejected(output: str) -> bool:
-    """Return whether ssh's output shows that sshd rejected the keys that it was offered."""
     return _TOO_MANY_FAILURES in output or _PERMISSION_DENIED.search(output) is not None
 
 
@@ -128,18 +127,18 @@ def explain_missing_command(message: str, output: str) -> SSHFailure:
             "the password of {user} has expired; set a new one as root on the host: ",
             Command("passwd {user}"),
         )
-        return SSHFailure(NO_COMMAND, message, hint)
-    if _NOLOGIN_SHELL in output:
+    elif _NOLOGIN_SHELL in output:
         hint = Hint(
             "set ssh:user to an account with a login shell, or give {user} one as root on the"
             " host: ",
             Command("usermod --shell /bin/bash {user}"),
         )
-        return SSHFailure(NO_COMMAND, message, hint)
-    if match := _OTHER_USER.search(output):
+    elif match := _OTHER_USER.search(output):
         hint = Hint("in the pillar, set ssh:user to {other_user} and ssh:sudo to true")
         return SSHFailure(NO_COMMAND, message, hint, {"other_user": match[1]})
-    return SSHFailure(NO_COMMAND, message)
+    else:
+        return SSHFailure(NO_COMMAND, message)
+    return SSHFailure(NO_COMMAND, message, hint)
 
 
 def recognize_throttling(endpoint: str, received: bytes) -> SSHFailure | None:

@@ -1,7 +1,4 @@
-"""Check whether a port serves SSH, without OpenSSH.
-
-A plain socket needs no process, and its error numbers identify the cause of a failure precisely.
-"""
+"""Check whether a port serves SSH, without OpenSSH."""
 
 from __future__ import annotations
 
@@ -9,7 +6,6 @@ import errno
 import socket
 import threading
 import time
-from typing import NamedTuple
 
 from metalk8s_expand.platform.parsing.addresses import join_host_port
 from metalk8s_expand.platform.ssh.failures import SSHFailure
@@ -36,15 +32,15 @@ CAUSES_BY_PROGRESS = (
 )
 
 
-class _Address(NamedTuple):
-    family: int
-    socket_address: tuple[object, ...]
+# An address family and a socket address.
+_Address = tuple[int, tuple[object, ...]]
 
 
 def probe_port(host: str, port: int, family: str, timeout: float) -> SSHFailure | None:
     """Return why the port sends no SSH banner within ``timeout`` seconds, or None if it does.
 
-    Like OpenSSH, this tries every address of the host. ``family`` is OpenSSH's AddressFamily.
+    A plain socket needs no process, and its error numbers identify the cause precisely. Like
+    OpenSSH, this tries every address of the host. ``family`` is OpenSSH's AddressFamily.
     """
     deadline = time.monotonic() + timeout
     addresses = _resolve(host, port, ADDRESS_FAMILIES.get(family, socket.AF_UNSPEC), timeout)
@@ -68,7 +64,7 @@ def _resolve(host: str, port: int, family: int, timeout: float) -> list[_Address
     def resolve() -> None:
         try:
             records = socket.getaddrinfo(host, port, family, socket.SOCK_STREAM)
-            outcome.append([_Address(record[0], record[4]) for record in records])
+            outcome.append([(record[0], record[4]) for record in records])
         except (OSError, UnicodeError) as exc:
             message = f"the name {host} does not resolve: {_describe_error(exc)}"
             outcome.append(SSHFailure("name-does-not-resolve", message))
@@ -83,13 +79,14 @@ def _resolve(host: str, port: int, family: int, timeout: float) -> list[_Address
 
 
 def _probe_address(address: _Address, timeout: float) -> SSHFailure | None:
-    host, port = address.socket_address[:2]
+    family, socket_address = address
+    host, port = socket_address[:2]
     endpoint = join_host_port(str(host), str(port))
     deadline = time.monotonic() + timeout
-    with socket.socket(address.family, socket.SOCK_STREAM) as connection:
+    with socket.socket(family, socket.SOCK_STREAM) as connection:
         connection.settimeout(timeout)
         try:
-            connection.connect(address.socket_address)
+            connection.connect(socket_address)
         except TimeoutError:
             return SSHFailure("time-out", f"no response from {endpoint} within {timeout:.0f} s")
         except ConnectionRefusedError:

@@ -71,8 +71,6 @@ HANG_THRESHOLD_S = 3.0
 
 @dataclass(frozen=True)
 class ProcessResult:
-    """The exit code and output of a child process."""
-
     # None if the process was killed for exceeding its time or output limit.
     returncode: int | None
     stdout: str
@@ -88,11 +86,9 @@ def run_program(
     timeout: float = 10.0,
     tick: Tick = lambda elapsed: True,
 ) -> ProcessResult:
-    """Run a program on the master, and return its exit code and output.
+    """Run a program on the master. Raises FileNotFoundError if it does not exist.
 
-    The program is killed after ``timeout`` seconds, if it prints too much, or if ``tick`` returns
-    False; the exit code is then None. ``tick`` is called about once a second with the elapsed time.
-    Raises FileNotFoundError if the program does not exist.
+    It is killed after ``timeout`` seconds, if it prints too much, or if ``tick`` returns False.
     """
     if which(arguments[0]) is None:
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), arguments[0])
@@ -134,10 +130,7 @@ def run_program(
 
 @contextmanager
 def _open_standard_streams(stdin: str) -> Iterator[tuple[IO[bytes], IO[bytes], IO[bytes]]]:
-    """Yield temporary files for a program's stdin, stdout and stderr.
-
-    Unlike pipes, files need no thread to drain them, and the kernel can limit their size.
-    """
+    """Unlike pipes, files need no thread to drain them, and the kernel can limit their size."""
     try:
         stdin_file = TemporaryFile()  # noqa: SIM115
         stdout = TemporaryFile()  # noqa: SIM115
@@ -160,7 +153,6 @@ def _read_output(file: IO[bytes]) -> bytes:
 
 
 def _wait(process: subprocess.Popen[bytes], started: float, timeout: float, tick: Tick) -> None:
-    """Wait until the process exits, the timeout expires, or ``tick`` returns False."""
     while (elapsed := time.monotonic() - started) < timeout and tick(elapsed):
         with suppress(subprocess.TimeoutExpired):
             process.wait(min(TICK_S, timeout - elapsed))
@@ -223,7 +215,6 @@ class TimeBudget:
 
     @contextmanager
     def spent(self) -> Iterator[None]:
-        """Subtract the time that this block takes from the remaining seconds."""
         started = time.monotonic()
         try:
             yield
@@ -246,11 +237,7 @@ def run(arguments: Sequence[str], budget: TimeBudget, stdin: str = "") -> Proces
 
 
 class _Slots:
-    """Limits the number of concurrent processes with two semaphores of ``max_parallel`` each.
-
-    A process starts under the regular semaphore. After ``HANG_THRESHOLD_S`` seconds, it moves to
-    the overflow semaphore if that has room, so that hanging hosts do not hold up the healthy ones.
-    """
+    """The regular and the overflow slots that the module's docstring describes."""
 
     def __init__(self, max_parallel: int) -> None:
         self._regular = Semaphore(max_parallel)
@@ -259,12 +246,7 @@ class _Slots:
 
     @contextmanager
     def acquire(self) -> Iterator[Tick]:
-        """Wait until another process may start, and count it as running during this block.
-
-        The block must call the yielded function about once a second with the elapsed time, so that
-        a hanging process can move to the overflow semaphore. That function returns False after
-        ``close``, which means that the process must be killed.
-        """
+        """Hold a slot during this block, which must call the yielded ``Tick``."""
         held = self._regular
 
         def tick(elapsed: float) -> bool:

@@ -73,7 +73,6 @@ class ScriptResult:
 
 
 def build_source(script: ModuleType, request: Mapping[str, object] | None) -> str:
-    """Return the source of a script, with ``request`` as its global ``REQUEST``."""
     # Ask the loader, because the modules of an installed archive are not separate files.
     loader = cast("InspectLoader", script.__loader__)
     source = cast("str", loader.get_source(script.__name__))

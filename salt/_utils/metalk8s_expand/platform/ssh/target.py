@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 # OpenSSH uses the first value of each option, so these override the master's.
 FORCED_OPTIONS = (
@@ -40,21 +40,16 @@ class Target:
     key_path: str = ""
     sudo: bool = False
     # Additional OpenSSH options, each as ``Name=value``.
-    options: tuple[str, ...] = field(default_factory=tuple)
+    options: tuple[str, ...] = ()
     # The path, on the master, of a script that salt-ssh runs on the host first.
     pre_flight: str = ""
 
     @property
     def description(self) -> str:
-        """The user, host and port, formatted for messages."""
         return f"{self.user}@{self.host} port {self.port}"
 
     def build_ssh_command(self, *first: str, connect_timeout: float = 10.0) -> list[str]:
-        """Return ``ssh`` and its options; the caller appends the host name and the remote command.
-
-        ``first`` are extra options, such as ``LogLevel=DEBUG``, that take precedence over all
-        others.
-        """
+        """Return ``ssh`` and its options, of which ``first`` take precedence over all others."""
         return ["ssh", "-T", *self.build_options(*first, connect_timeout=connect_timeout)]
 
     def build_options(self, *first: str, connect_timeout: float) -> list[str]:
@@ -68,7 +63,4 @@ class Target:
         if self.key_path:
             options.append(f"IdentityFile={self.key_path}")
         options += [f"User={self.user}", "IdentitiesOnly=yes", *self.options]
-        arguments = []
-        for option in options:
-            arguments += ["-o", option]
-        return arguments
+        return [word for option in options for word in ("-o", option)]

@@ -54,5 +54,4 @@ def find_minimum_python() -> Version:
 
 @cache
 def read_python_requirements() -> tuple[PythonRequirement, ...]:
-    """Return the ``Requires-Python`` of each library in salt-ssh's thin archive that has one."""
     return tuple(PythonRequirement(*library) for library in list_thin_requirements())

@@ -12,7 +12,7 @@ import yaml
 
 from metalk8s_expand.cluster.certificates import expiry
 from metalk8s_expand.cluster.certificates import inspection as certificates_inspection
-from metalk8s_expand.cluster.certificates.entries import find_format_error
+from metalk8s_expand.cluster.certificates.expiry import find_format_error
 from metalk8s_expand.platform.clock import Clock
 from tests.integration.pki import Authority
 

@@ -8,7 +8,7 @@ import pytest
 from salt.exceptions import SaltClientError
 
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.platform.salt import minions, open_jobs
+from metalk8s_expand.platform.salt import minions
 from tests.fakes.clock import FakeClock
 
 PING = "test.ping"
@@ -71,7 +71,7 @@ def master():
     clock = master.clock
     time = SimpleNamespace(time=clock.now, monotonic=clock.monotonic, sleep=clock.sleep)
     with (
-        mock.patch.object(open_jobs, "time", time),
+        mock.patch.object(minions, "time", time),
         mock.patch.object(minions.Keys, "accepted", return_value=["a", "b"]),
         mock.patch("salt.client.get_local_client", master.connect),
     ):

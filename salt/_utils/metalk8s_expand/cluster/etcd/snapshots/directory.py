@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import BinaryIO, TypeVar
 
 from metalk8s_expand.cluster.etcd.snapshots import snapshot_policy
+from metalk8s_expand.cluster.etcd.snapshots.snapshot_policy import format_size
 from metalk8s_expand.cluster.etcd.snapshots.verification import CHUNK_BYTES
 from metalk8s_expand.platform.errors import PreflightError
 from metalk8s_expand.platform.files import open_replacement
@@ -20,6 +21,8 @@ from metalk8s_expand.platform.sanitize import escape_control_chars
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+
+PILLAR_PATH = "metalk8s_expand:etcd_snapshot"
 
 # Files are flushed to disk in increments of this size. One large flush at the end would stall the
 # writes of an etcd member on the same disk.
@@ -34,8 +37,7 @@ class SnapshotDirectory:
 
     def __init__(self, directory: str, setting: str) -> None:
         self.directory = Path(directory)
-        # The key under etcd_snapshot in the pillar that configures this directory. Error messages
-        # name it.
+        # The key below PILLAR_PATH that configures this directory.
         self.setting = setting
 
     def ensure_usable(self, create: bool) -> None:
@@ -72,33 +74,39 @@ class SnapshotDirectory:
             existing = next(path for path in candidates if path.exists())
         return SnapshotDirectory(str(existing), self.setting)
 
-    def ensure_writable(self) -> None:
-        """Raise PreflightError if files cannot be created here. Nothing is written."""
+    def ensure_would_fit(self, cluster_id: int, size: int, spare: int) -> None:
+        """Write nothing. Partial files count as free space, because they are deleted first."""
         if not self.directory.is_dir() or not os.access(self.directory, os.W_OK):
-            raise self._build_error(
-                "is not a writable directory",
-                f"make this directory accessible: {self.directory}",
-                code="snapshot-directory-inaccessible",
-            )
-
-    def total_size(self, names: Iterable[str]) -> int:
-        """Return the combined size of these files in bytes."""
+            raise self._build_access_error("is not a writable directory")
+        partial_files = snapshot_policy.select_partial_files(self.list_names(), cluster_id)
         with self._translate_errors("be accessed"):
-            return sum(self.path(name).stat().st_size for name in names)
+            reclaimable = sum(self.path(name).stat().st_size for name in partial_files)
+        self.ensure_free_space(size, spare, reclaimable)
 
-    def get_free_bytes(self) -> int:
-        """Return the available space on the file system in bytes."""
+    def ensure_free_space(self, size: int, spare: int, reclaimable: int = 0) -> None:
+        """Check that ``spare`` bytes stay free after ``size`` bytes are written."""
         with self._translate_errors("report its free space"):
             space = os.statvfs(self.directory)
-            return space.f_bavail * space.f_frsize
+        available = space.f_bavail * space.f_frsize + reclaimable
+        if available >= size + spare:
+            return
+        message = (
+            f"{self.directory} has {format_size(available)} free, but the snapshot of etcd needs"
+            f" {format_size(size)}"
+        )
+        if spare:
+            message += f", and {format_size(spare)} must stay free"
+        hint = (
+            f"free space there, name another directory in {PILLAR_PATH}:{self.setting}, or keep"
+            f" fewer ({PILLAR_PATH}:keep)"
+        )
+        raise PreflightError(message, code="snapshot-no-space", hint=hint)
 
     def is_on_same_filesystem(self, other: SnapshotDirectory) -> bool:
-        """Return whether both directories are on the same file system."""
         with self._translate_errors("be accessed"):
             return self.directory.stat().st_dev == other.directory.stat().st_dev
 
     def is_on_root(self) -> bool:
-        """Return whether the directory is on the root file system of this host."""
         with self._translate_errors("be accessed"):
             device = self.directory.stat().st_dev
         root_devices = {
@@ -129,7 +137,6 @@ class SnapshotDirectory:
                 return verify(partial)
 
     def remove(self, names: Iterable[str]) -> None:
-        """Delete these files, ignoring any that another process has already deleted."""
         with self._translate_errors("be cleaned up"):
             for name in names:
                 log.debug("etcd snapshot: deleting %s", escape_control_chars(self.path(name)))
@@ -141,25 +148,21 @@ class SnapshotDirectory:
         try:
             yield
         except OSError as exc:
-            raise self._build_error(
-                f"cannot {action}: {exc.strerror or exc}",
-                f"make this directory accessible: {self.directory}",
-                code="snapshot-directory-inaccessible",
-            ) from exc
+            raise self._build_access_error(f"cannot {action}: {exc.strerror or exc}") from exc
+
+    def _build_access_error(self, problem: str) -> PreflightError:
+        fix = f"make this directory accessible: {self.directory}"
+        return self._build_error(problem, fix, code="snapshot-directory-inaccessible")
 
     def _build_error(self, problem: str, fix: Text, code: str) -> PreflightError:
         return PreflightError(
             f"the directory of etcd's snapshots, {self.directory}, {problem}",
             code=code,
-            hint=Hint(
-                fix,
-                f", or set metalk8s_expand:etcd_snapshot:{self.setting} to another directory",
-            ),
+            hint=Hint(fix, f", or set {PILLAR_PATH}:{self.setting} to another directory"),
         )
 
 
 def read_chunks(path: Path) -> Iterator[bytes]:
-    """Yield the contents of a file in chunks."""
     with path.open("rb") as stream:
         while chunk := stream.read(CHUNK_BYTES):
             yield chunk

@@ -10,8 +10,7 @@ import socket
 from collections.abc import Iterator
 from urllib.parse import urlsplit
 
-from metalk8s_expand.cluster.etcd.client import Etcd
-from metalk8s_expand.cluster.etcd.members import CLIENT_PORT
+from metalk8s_expand.cluster.etcd.client import JSON_HEADERS, Etcd
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.parsing.addresses import is_ipv6
@@ -28,22 +27,13 @@ _MAX_LINE_BYTES = 4 * 1024 * 1024
 
 
 def download(etcd: Etcd, url: str, timeout: float, clock: Clock) -> Iterator[bytes]:
-    """Stream the snapshot of the etcd member at this URL. The last chunk is the snapshot's SHA-256.
+    """Stream a member's snapshot. After an UnreachableError, discard what has been received.
 
-    Raises UnreachableError if the stream is interrupted, is malformed, or takes longer than
-    ``timeout`` seconds. The caller must then discard what it has received. Even after a successful
-    download, the caller must verify the hash, which is the only proof that the snapshot is
-    complete.
+    The last chunk is the SHA-256, which is the only proof that the snapshot is complete.
     """
     log.debug("etcd: POST %s%s", escape_control_chars(url), SNAPSHOT_PATH)
     deadline = clock.monotonic() + timeout
-    endpoint = urlsplit(url)
-    connection = http.client.HTTPSConnection(
-        endpoint.hostname or "",
-        endpoint.port or CLIENT_PORT,
-        timeout=max(1.0, min(READ_TIMEOUT_S, timeout)),
-        context=etcd.get_tls_context(),
-    )
+    connection = etcd.connect(url, max(1.0, min(READ_TIMEOUT_S, timeout)))
     # Not zero, so that an empty response counts as incomplete.
     remaining_bytes = 1
     try:
@@ -51,27 +41,13 @@ def download(etcd: Etcd, url: str, timeout: float, clock: Clock) -> Iterator[byt
             chunk, remaining_bytes = _decode_line(line, url)
             yield chunk
     except (OSError, http.client.HTTPException) as exc:
-        raise UnreachableError(
-            f"etcd at {url} aborted the snapshot: {exc or type(exc).__name__}",
-            code="snapshot-interrupted",
-        ) from exc
+        message = f"etcd at {url} aborted the snapshot: {exc or type(exc).__name__}"
+        raise UnreachableError(message, code="snapshot-interrupted") from exc
     finally:
         connection.close()
     if remaining_bytes:
-        raise UnreachableError(
-            f"etcd at {url} ended the snapshot before it was complete",
-            code="snapshot-interrupted",
-        )
-
-
-def _check_deadline(url: str, deadline: float, clock: Clock) -> None:
-    """Raise UnreachableError if the download from this URL has run past its deadline."""
-    if clock.monotonic() > deadline:
-        raise UnreachableError(
-            f"etcd at {url} did not complete its snapshot in time",
-            code="snapshot-timeout",
-            hint="raise etcd_snapshot:timeout_s",
-        )
+        message = f"etcd at {url} ended the snapshot before it was complete"
+        raise UnreachableError(message, code="snapshot-interrupted")
 
 
 def is_local(url: str) -> bool:
@@ -90,24 +66,25 @@ def _read_lines(
     connection: http.client.HTTPSConnection, url: str, deadline: float, clock: Clock
 ) -> Iterator[bytes]:
     """Request the snapshot and yield the non-empty lines of the response."""
-    connection.request("POST", SNAPSHOT_PATH, "{}", {"Content-Type": "application/json"})
+    connection.request("POST", SNAPSHOT_PATH, "{}", JSON_HEADERS)
     response = connection.getresponse()
     if response.status != 200:
         text = response.read(300).decode("utf-8", "replace")
-        raise UnreachableError(
-            f"etcd at {url} did not send a snapshot: {response.status} {text}",
-            code="snapshot-failed",
-        )
+        message = f"etcd at {url} did not send a snapshot: {response.status} {text}"
+        raise UnreachableError(message, code="snapshot-failed")
     partial_line = b""
     while data := response.read1(_READ_BYTES):
         *lines, partial_line = (partial_line + data).split(b"\n")
         yield from filter(None, lines)
-        _check_deadline(url, deadline, clock)
-        if len(partial_line) > _MAX_LINE_BYTES:
+        if clock.monotonic() > deadline:
             raise UnreachableError(
-                f"etcd at {url} sent a response that is not a snapshot",
-                code="etcd-invalid-response",
+                f"etcd at {url} did not complete its snapshot in time",
+                code="snapshot-timeout",
+                hint="raise etcd_snapshot:timeout_s",
             )
+        if len(partial_line) > _MAX_LINE_BYTES:
+            message = f"etcd at {url} sent a response that is not a snapshot"
+            raise UnreachableError(message, code="etcd-invalid-response")
     if partial_line:
         yield partial_line
 
@@ -118,15 +95,11 @@ def _decode_line(line: bytes, url: str) -> tuple[bytes, int]:
         message = json.loads(line)
         if "error" in message:
             error = message["error"]
-            raise UnreachableError(
-                f"etcd at {url} aborted the snapshot: {error.get('message', error)}",
-                code="snapshot-interrupted",
-            )
+            text = f"etcd at {url} aborted the snapshot: {error.get('message', error)}"
+            raise UnreachableError(text, code="snapshot-interrupted")
         result = message["result"]
         chunk = base64.b64decode(result.get("blob", ""), validate=True)
         return chunk, int(result.get("remaining_bytes", 0))
     except (ValueError, KeyError, TypeError, AttributeError) as exc:
-        raise UnreachableError(
-            f"etcd at {url} sent a response that is not a snapshot: {line[:100]!r}",
-            code="etcd-invalid-response",
-        ) from exc
+        text = f"etcd at {url} sent a response that is not a snapshot: {line[:100]!r}"
+        raise UnreachableError(text, code="etcd-invalid-response") from exc

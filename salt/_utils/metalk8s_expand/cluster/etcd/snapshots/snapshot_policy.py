@@ -39,11 +39,7 @@ class SnapshotSettings:
 
 
 def parse_settings(reader: Reader) -> SnapshotSettings:
-    """Parse the ``etcd_snapshot`` section of the pillar.
-
-    ``reader`` wraps the section's raw values, and collects the validation errors for the caller to
-    report.
-    """
+    """Parse the ``etcd_snapshot`` section of the pillar."""
     settings = SnapshotSettings(
         enabled=reader.take("enabled", scalars.boolean, True),
         directory=reader.take("directory", scalars.absolute_path, DEFAULT_DIRECTORY),
@@ -55,11 +51,8 @@ def parse_settings(reader: Reader) -> SnapshotSettings:
     reader.finish()
     for key, path in (("directory", settings.directory), ("copy_to", settings.copy_to)):
         if path and _is_inside(path, ETCD_DATA_DIRECTORY):
-            reader.reject(
-                key,
-                "is inside etcd's data directory",
-                f"write a path outside {ETCD_DATA_DIRECTORY}",
-            )
+            hint = f"write a path outside {ETCD_DATA_DIRECTORY}"
+            reader.reject(key, "is inside etcd's data directory", hint)
     if settings.copy_to and (
         _is_inside(settings.copy_to, settings.directory)
         or _is_inside(settings.directory, settings.copy_to)
@@ -70,11 +63,7 @@ def parse_settings(reader: Reader) -> SnapshotSettings:
 
 
 def format_snapshot_name(cluster_id: int, run_id: str) -> str:
-    """Return a snapshot's file name, ``etcd-CLUSTER_ID-RUN_ID.db``.
-
-    The name contains the cluster ID because several clusters may copy their snapshots to the same
-    directory.
-    """
+    """The name has the cluster ID, because several clusters may copy to the same directory."""
     return f"etcd-{cluster_id:016x}-{run_id}.db"
 
 
@@ -90,11 +79,7 @@ def select_expired(names: Iterable[str], cluster_id: int, keep: int, newest: str
 
 
 def select_partial_files(names: Iterable[str], cluster_id: int) -> list[str]:
-    """Return the file names among ``names`` that are incomplete snapshots of this etcd cluster.
-
-    Interrupted commands leave such files behind. Only one command writes snapshots at a time, so no
-    other process is writing them.
-    """
+    """Return what interrupted commands have left. Only one command writes snapshots at a time."""
     prefix = f".etcd-{cluster_id:016x}-"
     return [name for name in names if name.startswith(prefix) and name.endswith(PARTIAL_SUFFIX)]
 
@@ -116,16 +101,12 @@ def rank_members_for_download(
 
 
 def estimate_size(members: Iterable[Member]) -> int | None:
-    """Estimate a snapshot's size in bytes. Return None if no member reports its database size.
-
-    The estimate is the largest database plus 10% for data written in the meantime.
-    """
+    """Return the largest database plus 10% for data written in the meantime, if any is known."""
     sizes = [member.db_size for member in members if member.db_size is not None]
     return max(sizes) * 11 // 10 if sizes else None
 
 
 def format_size(size_bytes: float) -> str:
-    """Format a size in MiB or GiB."""
     mebibytes = size_bytes / MIB
     if mebibytes >= 1024:
         return f"{mebibytes / 1024:.2f} GiB"

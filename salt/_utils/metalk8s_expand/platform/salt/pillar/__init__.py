@@ -1,6 +1,1 @@
-"""The master's pillar.
-
-Start at ``compilation``. It uses ``diagnosis`` and ``syntax`` to explain a file that does not
-render, and ``merge`` to find files that render but lose data. In a large cluster, ``overlay`` gives
-each orchestration a pillar that declares only its own node.
-"""
+"""The master's pillar: ``compilation`` reads it, and ``overlay`` reduces it for one job."""

@@ -1,7 +1,4 @@
-"""Speed up the orchestration that deploys a node by hiding all other nodes from its pillar.
-
-Only the operator's list of nodes under ``metalk8s_expand:nodes`` is reduced.
-"""
+"""Speed up the orchestration that deploys a node by hiding all other nodes from its pillar."""
 
 from __future__ import annotations
 
@@ -15,8 +12,11 @@ from typing import Any
 
 from metalk8s_expand.pillar_guard.isolation import remove_guard
 from metalk8s_expand.platform.salt import cache
-from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY, compile_pillar
-from metalk8s_expand.platform.salt.pillar.diagnosis import find_pillar_file
+from metalk8s_expand.platform.salt.pillar.compilation import (
+    PILLAR_KEY,
+    compile_pillar,
+    find_pillar_file,
+)
 
 log = logging.getLogger(__name__)
 
@@ -50,15 +50,7 @@ class PillarOverlay:
         self._roots: dict[str, list[str]] = {}
 
     def options(self, node: str) -> dict[str, Any]:
-        """Return the master options to override so that an orchestration starts faster.
-
-        With these options, ``metalk8s_expand:nodes`` in the master's pillar lists only ``node``
-        instead of thousands, because ``pillar_roots`` starts with a directory of replacement files.
-
-        The result is empty for a small cluster, or if no pillar file can be replaced. For a large
-        one, the first call writes the replacement pillar files to the master's cache
-        directory, as does any call after one of the original files has changed.
-        """
+        """Return the master options with which the pillar declares only ``node``, if that helps."""
         if not self._is_enabled:
             return {}
         if self._versions is None or _read_file_versions(self._versions) != self._versions:
@@ -77,11 +69,11 @@ class PillarOverlay:
         """Compile the pillar, and write a replacement for each file that only declares nodes."""
         compiled = compile_pillar(self._opts)
         self._versions = _read_file_versions(compiled.files)
-        replaceable = {}
-        if not compiled.problems:
-            for path, content in compiled.files.items():
-                if _has_only_declarations(content):
-                    replaceable[path] = content
+        replaceable = {
+            path: content
+            for path, content in compiled.files.items()
+            if not compiled.problems and _has_only_declarations(content)
+        }
         self._files = list(replaceable.values())
         self._roots = _create_overlay_roots(self._opts, list(replaceable))
         # A file that imports a replaced one may derive its own keys from the complete node list.
@@ -93,11 +85,7 @@ class PillarOverlay:
 
 
 def _has_only_declarations(content: Any) -> bool:
-    """Return whether a pillar file's data lists nodes and can safely be replaced by a JSON copy.
-
-    The data must have ``metalk8s_expand:nodes`` and no top-level key besides ``metalk8s_expand``.
-    It must also be unchanged by a round trip through JSON.
-    """
+    """Return whether a file's data lists nodes, and can safely be replaced by a JSON copy."""
     if not isinstance(content, Mapping) or content.keys() != {PILLAR_KEY}:
         return False
     declared = content[PILLAR_KEY]
@@ -110,13 +98,7 @@ def _has_only_declarations(content: Any) -> bool:
 
 
 def _create_overlay_roots(opts: Mapping[str, Any], files: Sequence[Path]) -> dict[str, list[str]]:
-    """Write a replacement for each pillar file, and return ``pillar_roots`` that prefer these.
-
-    A replacement (a stub) has the same relative path as the original, in a new pillar root. It is a
-    template without data: it outputs JSON text that it reads from the master option named by
-    ``DECLARATIONS_OPTION``. Each orchestration can thus supply a different node through its
-    options.
-    """
+    """Write a stub for each pillar file, and return ``pillar_roots`` that prefer these."""
     # The pillar guard would hide the files to replace. They are known to render.
     pillar_roots = remove_guard(opts["pillar_roots"])
     stubs = []
@@ -131,11 +113,8 @@ def _create_overlay_roots(opts: Mapping[str, Any], files: Sequence[Path]) -> dic
     overlay_root = cache.ensure_directory(opts) / f"pillar-{digest}"
     for saltenv, name, number in stubs:
         file = overlay_root / saltenv / name
-        cache.store_file(
-            str(file.parent),
-            file.name,
-            STUB_TEMPLATE.format(option=DECLARATIONS_OPTION, number=number),
-        )
+        stub = STUB_TEMPLATE.format(option=DECLARATIONS_OPTION, number=number)
+        cache.store_file(str(file.parent), file.name, stub)
     return {
         saltenv: [str(overlay_root / saltenv), *roots] for saltenv, roots in pillar_roots.items()
     }

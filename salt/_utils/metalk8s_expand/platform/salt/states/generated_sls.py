@@ -14,7 +14,7 @@ from metalk8s_expand.platform.salt import cache
 
 def store(opts: Mapping[str, Any], sls: str, source: str) -> None:
     cache.ensure_directory(opts)
-    path = _locate(opts, sls)
+    path = _locate_root(opts) / f"{sls.replace('.', '/')}.sls"
     cache.store_file(str(path.parent), path.name, source)
 
 
@@ -28,10 +28,6 @@ def build_options(opts: Mapping[str, Any], saltenv: str) -> dict[str, Any]:
         "file_roots": {**file_roots, saltenv: [*roots, str(_locate_root(opts))]},
         "fileserver_backend": list(dict.fromkeys([*opts["fileserver_backend"], "roots"])),
     }
-
-
-def _locate(opts: Mapping[str, Any], sls: str) -> Path:
-    return _locate_root(opts) / f"{sls.replace('.', '/')}.sls"
 
 
 def _locate_root(opts: Mapping[str, Any]) -> Path:

@@ -72,8 +72,6 @@ _RawState = TypedDict(
 
 @dataclass(frozen=True)
 class StateOutcome:
-    """The outcome of one state of an orchestration."""
-
     name: str
     ok: bool
     # In seconds.
@@ -109,10 +107,7 @@ class Failure:
 
 
 def parse_state_event(data: object) -> str:
-    """Return the state's name from the event that Salt fires when an orchestration state starts.
-
-    ``data`` is the event's payload. The name is made safe to print. Returns "" if there is none.
-    """
+    """Return the sanitized name in the event that Salt fires when a state starts, or ""."""
     name = data.get("name") if isinstance(data, Mapping) else None
     return sanitize(name) if isinstance(name, str) else ""
 
@@ -178,10 +173,9 @@ def find_first_failure(job_return: object) -> Failure | None:
             return nested
         returns = _get_minion_returns(changes, state.comment)
         for minion, minion_return in returns.items():
-            for minion_key, minion_state in _sort_states(minion_return):
-                if minion_state["result"] is False and not _is_requisite_failure(minion_state):
-                    text = str(_summarize_comment(minion_state))
-                    return _build_failure(minion_key, minion_state, text, sanitize(minion))
+            for minion_key, minion_state in _list_failed_states(minion_return):
+                text = str(_summarize_comment(minion_state))
+                return _build_failure(minion_key, minion_state, text, sanitize(minion))
         text = str(state.failures[0] if state.failures else state.reason)
         first = next(iter(state.failed_minions), None)
         is_silent = first in returns and not returns[str(first)]
@@ -195,11 +189,7 @@ def format_inline_hint(hint: Text) -> str:
 
 
 def find_replaced_members(job_return: object) -> list[Problem]:
-    """Return a message for each etcd member that an orchestration removed and added again.
-
-    The states that deploy a node do this if the node's etcd member has lost its data, and record it
-    under ``removed`` in their changes. ``job_return`` is the result of the orchestration.
-    """
+    """Return a note for each etcd member that the states replaced because it had lost its data."""
     notes: list[Problem] = []
     for _, raw_state in _iterate_states(_unwrap(job_return)):
         changes = as_mapping(raw_state.get("changes"))
@@ -229,20 +219,13 @@ def find_minion_failures(returns: Mapping[str, Any]) -> Iterator[Problem]:
             yield to_problem(f"on {minion}: {summarize_return(_join_if_list(minion_return))}")
         elif output := _summarize_failed_command(minion_return):
             yield to_problem(f"on {minion}: {output}")
-        for key, raw_state in _sort_states(minion_return):
-            # A state that was skipped because of a requisite does not explain the failure.
-            if raw_state["result"] is False and not _is_requisite_failure(raw_state):
-                state = sanitize(raw_state.get("__id__") or key)
-                yield to_problem(
-                    Hint(f"on {minion}, state {state!r}: ", _summarize_comment(raw_state))
-                )
+        for key, raw_state in _list_failed_states(minion_return):
+            state = sanitize(raw_state.get("__id__") or key)
+            yield to_problem(Hint(f"on {minion}, state {state!r}: ", _summarize_comment(raw_state)))
 
 
 def truncate_failures(failures: Sequence[Problem]) -> list[Problem]:
-    """Keep the first few messages and replace the rest with "and N more".
-
-    A state may fail on every node of a large cluster, with one message for each.
-    """
+    """A state may fail on every node of a large cluster, with one message for each."""
     truncated = list(failures[:MAX_FIRST_NAMES])
     if len(failures) > MAX_FIRST_NAMES:
         truncated.append(to_problem(f"and {len(failures) - MAX_FIRST_NAMES} more"))
@@ -273,10 +256,7 @@ def summarize_return(value: object) -> str:
 
 
 def _unwrap(job_return: object) -> object:
-    """Strip the wrapper ``{"data": {MASTER_ID: ...}}`` from the result of an orchestration.
-
-    What remains is the results of its states, or Salt's error messages.
-    """
+    """Strip the wrapper ``{"data": {MASTER_ID: ...}}`` from the states or Salt's errors."""
     data = job_return.get("data", job_return) if isinstance(job_return, Mapping) else job_return
     if isinstance(data, Mapping) and len(data) == 1:
         return next(iter(data.values()))
@@ -290,13 +270,18 @@ def _iterate_states(state_return: object) -> Iterator[tuple[str, _RawState]]:
 
 
 def _sort_states(state_return: object) -> list[tuple[str, _RawState]]:
-    """Return the states in the order in which they ran."""
     states = _iterate_states(state_return)
     return sorted(states, key=lambda pair: _parse_number(pair[1].get("__run_num__")))
 
 
+def _list_failed_states(state_return: object) -> Iterator[tuple[str, _RawState]]:
+    """A state that was skipped because of a requisite does not explain the failure."""
+    for key, raw_state in _sort_states(state_return):
+        if raw_state["result"] is False and not _is_requisite_failure(raw_state):
+            yield key, raw_state
+
+
 def _summarize_comment(raw_state: _RawState) -> Text:
-    """Return why a state failed, as one line that is safe to print."""
     error = as_mapping(raw_state.get("error"))
     if not error:
         comment = summarize_return(raw_state.get("comment", ""))
@@ -334,24 +319,15 @@ def _build_failure(key: str, raw_state: _RawState, text: str, minion: str | None
     # The key has the form MODULE_|-ID_|-NAME_|-FUNCTION.
     key_parts = key.split("_|-")
     error = as_mapping(raw_state.get("error"))
-    return Failure(
-        module=sanitize(key_parts[0]),
-        subject=sanitize(key_parts[2]) if len(key_parts) > 2 else "",
-        text=text,
-        minion=minion,
-        hint=load_hint(sanitize(error["hint"]), _list_commands(error))
-        if error.get("hint")
-        else None,
-    )
+    subject = sanitize(key_parts[2]) if len(key_parts) > 2 else ""
+    hint = load_hint(sanitize(error["hint"]), _list_commands(error)) if error.get("hint") else None
+    return Failure(sanitize(key_parts[0]), subject, text, minion, hint)
 
 
 def _parse_state(
     key: str, raw_state: _RawState, is_node: Callable[[str], bool] = lambda minion: True
 ) -> StateOutcome:
-    """Convert Salt's result for one orchestration state into a ``StateOutcome``.
-
-    The state counts as failed if Salt says so, or if the runner that it called returned a failure.
-    """
+    """A state has also failed if the runner that it called has returned a failure."""
     # The key has the form MODULE_|-ID_|-NAME_|-FUNCTION.
     key_parts = key.split("_|-")
     default_name = key_parts[1] if len(key_parts) > 1 else key
@@ -422,11 +398,10 @@ def _find_runner_failures(value: object) -> list[Problem]:
 
 
 def _is_requisite_failure(raw_state: _RawState) -> bool:
-    if raw_state["result"] is not False:
-        return False
-    if raw_state.get("__state_ran__") is False:
-        return True
-    return str(raw_state.get("comment", "")).startswith(REQUISITE_FAILED)
+    return raw_state["result"] is False and (
+        raw_state.get("__state_ran__") is False
+        or str(raw_state.get("comment", "")).startswith(REQUISITE_FAILED)
+    )
 
 
 def _parse_number(value: object) -> float:

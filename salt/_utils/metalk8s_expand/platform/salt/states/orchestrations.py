@@ -36,9 +36,7 @@ SHARED_CACHE_DIRECTORIES = {"accumulator": 0o777, "proc": 0o777, "context": 0o70
 class Orchestrations:
     """Runs ``state.orchestrate`` jobs, each in a separate process that outlives this one.
 
-    Not thread-safe: Salt forks to start a job. ``declared`` is the number of nodes that are listed
-    in the pillar under ``metalk8s_expand:nodes``. If it is large, each orchestration gets a pillar
-    that lists only the node it deploys, which is faster to compile; see ``PillarOverlay``.
+    Not thread-safe: Salt forks to start a job. ``declared`` is the number of declared nodes.
     """
 
     def __init__(self, opts: Mapping[str, Any], declared: int = 0) -> None:
@@ -57,7 +55,6 @@ class Orchestrations:
         self._events = StateEvents(opts)
 
     def generate_job_id(self) -> str:
-        """Generate a job ID to pass to ``start``."""
         return generate_job_id(self._opts)
 
     def start(
@@ -68,10 +65,7 @@ class Orchestrations:
         pillar: Mapping[str, Any],
         no_ops: Sequence[str] = (),
     ) -> None:
-        """Start an orchestration, which keeps running if this process exits.
-
-        ``no_ops`` lists the IDs of states that must succeed without doing anything.
-        """
+        """``no_ops`` lists the IDs of states that must succeed without doing anything."""
         ensure_can_fork()
         for name, mode in SHARED_CACHE_DIRECTORIES.items():
             # If the job needs a directory that cannot be created, it will report that itself.
@@ -82,27 +76,18 @@ class Orchestrations:
         orchestrate = pillar.get("orchestrate") or {}
         node = str(orchestrate.get("node_name", ""))
         options = {**self._opts, **self._overlay.options(node)}
-        keywords: dict[str, Any] = {
-            "saltenv": saltenv,
-            "pillar": dict(pillar),
-            "orchestration_jid": jid,
-        }
+        job_pillar = dict(pillar)
         mods = [ROSTER_SLS, sls]
         generated_sls.store(self._opts, ROSTER_SLS, ROSTER_SOURCE)
         if no_ops or no_op_states.OVERRIDES_KEY in orchestrate:
             mods.append(no_op_states.SLS)
             generated_sls.store(self._opts, no_op_states.SLS, no_op_states.SOURCE)
-            keywords["pillar"][no_op_states.PILLAR_KEY] = list(no_ops)
+            job_pillar[no_op_states.PILLAR_KEY] = list(no_ops)
         options.update(generated_sls.build_options(self._opts, saltenv))
-        low = {"arg": [mods], "kwarg": keywords}
-        job = RunnerJob(options, jid, "state.orchestrate", low)
-        log.debug(
-            "Salt: started job %s: %s in %s, node %s",
-            jid,
-            sls,
-            sanitize(saltenv),
-            sanitize(node) or "none",
-        )
+        keywords = {"saltenv": saltenv, "pillar": job_pillar, "orchestration_jid": jid}
+        job = RunnerJob(options, jid, "state.orchestrate", {"arg": [mods], "kwarg": keywords})
+        place = f"{sanitize(saltenv)}, node {sanitize(node) or 'none'}"
+        log.debug("Salt: started job %s: %s in %s", jid, sls, place)
         # A process that Salt has spawned instead of forked cannot be watched.
         if not job.has_exited():
             self._watched[jid] = job
@@ -113,10 +98,8 @@ class Orchestrations:
 
         This reads the job cache, because a return event can be lost.
         """
-        if (
-            jid not in self._results
-            and time.monotonic() - self._last_polled.get(jid, 0.0) > RESULT_POLL_INTERVAL_S
-        ):
+        is_due = time.monotonic() - self._last_polled.get(jid, 0.0) > RESULT_POLL_INTERVAL_S
+        if is_due and jid not in self._results:
             self._last_polled[jid] = time.monotonic()
             cached = self._read_job_cache(jid)
             if cached is not None:
@@ -127,15 +110,12 @@ class Orchestrations:
         return self._results.get(jid)
 
     def pop_started_states(self, jid: str) -> list[str]:
-        """Return the names of the job's states that have started since the last call."""
         return self._events.pop_started(jid)
 
     def forget_states(self, jid: str) -> None:
-        """Stop collecting the events that report which of this job's states have started."""
         self._events.forget(jid)
 
     def is_running(self, jid: str) -> bool:
-        """Return whether the job has not returned yet and its process is alive."""
         return jid not in self._results and any(
             runner.runs_job(jid) for runner in running_jobs.list_runners(self._opts)
         )
