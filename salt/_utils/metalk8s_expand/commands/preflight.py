@@ -11,7 +11,7 @@ import logging
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 from metalk8s_expand.cluster.config.arguments import Names
 from metalk8s_expand.cluster.config.selection import is_glob
@@ -29,12 +29,7 @@ from metalk8s_expand.operations.preflight.render import (
     render_preflight,
     render_ssh,
 )
-from metalk8s_expand.operations.preflight.results import (
-    CheckSshData,
-    HostKeysData,
-    ReachableHostData,
-    ScannedHostData,
-)
+from metalk8s_expand.operations.preflight.results import ReachableHostData, ScannedHostData
 from metalk8s_expand.platform.console.launcher_form import adapt_text
 from metalk8s_expand.platform.errors import ExpandError, UnreachableError
 from metalk8s_expand.platform.hints import Hint, build_command
@@ -47,6 +42,8 @@ from metalk8s_expand.platform.ssh.process import run_on_all
 from metalk8s_expand.platform.ssh.target import Target
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 # How many lines of output from ssh and its proxy an error includes.
 MAX_OUTPUT_LINES = 5
@@ -67,8 +64,6 @@ def check_ssh(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
     warnings = unverified_hosts.find_warnings(ctx.opts, settings, settings.select_nodes(names))
     if not settings.nodes:
         warnings.append(describe_empty_declaration(ctx.opts))
-    reached = {}
-    unreachable = {}
     results = dict(log_in(settings.select_nodes(names)))
     failures = {
         name: (settings.nodes[name], result.cause)
@@ -77,19 +72,14 @@ def check_ssh(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
     }
     if vouched := vouched_keys.learn(ctx.cluster, settings, failures):
         results |= log_in(settings.select_nodes(vouched))
-    for name, result in results.items():
-        if isinstance(result, ExpandError):
-            unreachable[name] = result.as_dict()
-        else:
-            reached[name] = result
-    data: CheckSshData = {
+    reached, unreachable = _split_results(results)
+    data = {
         "reached": reached,
-        "unreachable": unreachable,
         "warnings": serialize_texts(warnings),
         "warning_details": serialize_details(warnings),
-        "retcode": UnreachableError.retcode if unreachable else 0,
+        **_serialize_errors(unreachable),
     }
-    return ctx.render(render_ssh, data)
+    return ctx.render(lambda _: render_ssh(reached, unreachable, warnings), data)
 
 
 def preflight(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:
@@ -98,8 +88,7 @@ def preflight(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
     result = run_host_preflight(
         ctx.cluster, settings.select_nodes(names), settings, ctx.clock, ctx.progress
     )
-    data = result.as_dict()
-    return ctx.render(render_preflight, data)
+    return ctx.render(lambda _: render_preflight(result), result.as_dict())
 
 
 def host_keys(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:
@@ -111,25 +100,33 @@ def host_keys(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
         entry = pillar_entries.get(node.name) or _build_pillar_entry(node)
         return _scan_host(ctx, node, entry, settings.ssh_timeout)
 
-    hosts = {}
-    unreachable = {}
-    for name, result in run_on_all(
-        settings.select_nodes(names), scan, settings.ssh_parallel
-    ).items():
-        if isinstance(result, UnreachableError):
-            unreachable[name] = result.as_dict()
-        else:
-            hosts[name] = result
+    results = run_on_all(settings.select_nodes(names), scan, settings.ssh_parallel)
+    hosts, unreachable = _split_results(results)
     for name in _select_verified(ctx, settings, hosts):
         hosts[name]["verified"] = True
-    data: HostKeysData = {
-        "verified": bool(hosts) and all(host["verified"] for host in hosts.values()),
-        "hosts": hosts,
-        "unreachable": unreachable,
-        "retcode": UnreachableError.retcode if unreachable else 0,
-    }
-    text = render_host_keys(data) if settings.nodes else describe_empty_declaration(ctx.opts).text
+    is_verified = bool(hosts) and all(host["verified"] for host in hosts.values())
+    data = {"verified": is_verified, "hosts": hosts, **_serialize_errors(unreachable)}
+    text = (
+        render_host_keys(hosts, unreachable)
+        if settings.nodes
+        else describe_empty_declaration(ctx.opts).text
+    )
     return ctx.render(lambda _: escape_jinja(adapt_text(text)), data)
+
+
+def _split_results(
+    results: Mapping[str, T | ExpandError],
+) -> tuple[dict[str, T], dict[str, ExpandError]]:
+    values = {name: each for name, each in results.items() if not isinstance(each, ExpandError)}
+    errors = {name: each for name, each in results.items() if isinstance(each, ExpandError)}
+    return values, errors
+
+
+def _serialize_errors(errors: Mapping[str, ExpandError]) -> Result:
+    return {
+        "unreachable": {name: error.as_dict() for name, error in errors.items()},
+        "retcode": UnreachableError.retcode if errors else 0,
+    }
 
 
 def _select_verified(

@@ -14,8 +14,10 @@ from dataclasses import replace
 from functools import cache
 from itertools import filterfalse
 from typing import Any
+from urllib.parse import urlsplit
 
 from metalk8s_expand.cluster.config import cluster_values
+from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.config.cluster_values import ClusterConfiguration
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.config.sources import read_cluster_configuration
@@ -28,20 +30,26 @@ from metalk8s_expand.cluster.nodes.address_conflicts import ConflictingNode
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.cluster.nodes.node_addresses import (
     collect_node_addresses,
+    get_internal_ip,
     list_calico_addresses,
 )
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot, read_snapshot
 from metalk8s_expand.deployments.cluster_wide.known_profiles import ALL_PROFILES
 from metalk8s_expand.deployments.interface.host_profile import HostProfile
 from metalk8s_expand.deployments.resolver import resolve_deployment
-from metalk8s_expand.operations.preflight.checks.context import ClusterFacts, ExistingNode, HostPort
-from metalk8s_expand.operations.preflight.endpoints import collect_role_addresses, list_endpoints
+from metalk8s_expand.operations.preflight.checks.context import (
+    ClusterFacts,
+    Endpoint,
+    ExistingNode,
+    HostPort,
+)
 from metalk8s_expand.platform.errors import SettingsError, UnreachableError
-from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_name
+from metalk8s_expand.platform.kubernetes.ports import API_PORT
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import canonicalize
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
-from metalk8s_expand.platform.salt.master import read_master_fingerprint
+from metalk8s_expand.platform.salt.master import read_extension_options, read_master_fingerprint
 from metalk8s_expand.platform.salt.pillar.compilation import read_master_pillar
 from metalk8s_expand.platform.salt_calls.master import get_python_version
 from metalk8s_expand.platform.salt_calls.ssh import list_compiled_files
@@ -53,6 +61,8 @@ log = logging.getLogger(__name__)
 IP_ADDRESS_TYPES = ("InternalIP", "ExternalIP")
 # From this version of Kubernetes on, the kubelet's option failCgroupV1 is true by default.
 FAIL_CGROUP_V1_SINCE = (1, 35)
+DEFAULT_PORT_BY_SCHEME = {"http": 80, "https": 443}
+DESCRIPTIONS = {CheckName.ARTIFACTS: "artifact store", CheckName.SALT_MASTER: "Salt master"}
 
 
 def collect_cluster_facts(
@@ -306,3 +316,119 @@ def _read_cluster_pillar(
     pillar = _read_pillar(cluster, get_name(bootstrap_node))
     cluster_pillar = (pillar.get("metalk8s") or {}).get("cluster")
     return cluster_pillar if isinstance(cluster_pillar, Mapping) else {}
+
+
+def list_endpoints(
+    cluster: ClusterContext,
+    cluster_pillar: Mapping[str, Any],
+    nodes: Sequence[NodeObject],
+    profiles: Iterable[HostProfile],
+) -> tuple[Endpoint, ...]:
+    """Return the endpoints that new hosts must reach: API servers, artifact store, Salt master.
+
+    ``cluster_pillar`` is the pillar key ``metalk8s:cluster``. ``profiles`` provide the port of the
+    package repository, in case no other artifact store is found.
+    """
+    # A new host is not to blame for an API server that is down.
+    ready_nodes = [node for node in nodes if not health.find_ready_problems(node)]
+    api_servers = [
+        Endpoint(CheckName.API, f"API server of {name}", address, API_PORT)
+        for name, address in collect_role_addresses(ready_nodes, roles.MASTER).items()
+    ]
+    artifacts = _list_artifact_endpoints(cluster, cluster_pillar)
+    if not artifacts:
+        # The package repository runs on the bootstrap node, even if the Service is missing.
+        ports = [
+            profile.requirements.repository_port
+            for profile in profiles
+            if profile.requirements.repository_port
+        ]
+        for address in collect_role_addresses(nodes, roles.BOOTSTRAP).values():
+            for port in dict.fromkeys(ports):
+                artifacts.append(Endpoint(CheckName.ARTIFACTS, "package repository", address, port))
+    return (*api_servers, *artifacts, *_list_master_endpoints(cluster, cluster_pillar, nodes))
+
+
+def collect_role_addresses(nodes: Iterable[NodeObject], role: str) -> dict[str, str]:
+    """Return the internal IP addresses of the Nodes that have a role, by name."""
+    addresses = {}
+    for node in nodes:
+        if roles.has_role(node, role) and (address := get_internal_ip(node)):
+            addresses[get_name(node)] = address
+    return addresses
+
+
+def _list_artifact_endpoints(
+    cluster: ClusterContext, cluster_pillar: Mapping[str, Any]
+) -> list[Endpoint]:
+    """Return the endpoints of the server from which hosts download the cluster's software.
+
+    Its URL is taken from the Salt master's configuration, or else from the pillar. Without a URL,
+    its Service is used. The list is empty if no usable address is found.
+    """
+    url = read_extension_options(cluster.opts).get("artifacts")
+    if not url:
+        url = (cluster_pillar.get("artifacts") or {}).get("url")
+    if not url:
+        return _list_service_endpoints(cluster, CheckName.ARTIFACTS)
+    try:
+        parts = urlsplit(str(url))
+        host = parts.hostname
+        port = parts.port or DEFAULT_PORT_BY_SCHEME.get(parts.scheme)
+    except ValueError:
+        host = port = None
+    if not host or not port:
+        log.warning(
+            "the URL of the artifact store, %r, has no host or no known port, so it is not checked",
+            url,
+        )
+        return []
+    return [_make_endpoint(CheckName.ARTIFACTS, canonicalize(host), port)]
+
+
+def _list_master_endpoints(
+    cluster: ClusterContext, cluster_pillar: Mapping[str, Any], nodes: Sequence[NodeObject]
+) -> list[Endpoint]:
+    """Return the addresses and ports at which a new minion will connect to the Salt master.
+
+    The address comes from the pillar, or else from the Salt master's Service, or else from
+    the bootstrap Node. The list is empty if none of them has one.
+    """
+    ports = [int(cluster.opts[key]) for key in ("publish_port", "ret_port")]
+    address = (cluster_pillar.get("bootstrap") or {}).get("address")
+    if not address:
+        service_endpoints = _list_service_endpoints(cluster, CheckName.SALT_MASTER)
+        # The Service also exposes salt-api, which minions do not use.
+        minion_endpoints = [endpoint for endpoint in service_endpoints if endpoint.port in ports]
+        if minion_endpoints:
+            return minion_endpoints
+        address = next(iter(collect_role_addresses(nodes, roles.BOOTSTRAP).values()), None)
+    if not address:
+        return []
+    host = canonicalize(str(address))
+    return [_make_endpoint(CheckName.SALT_MASTER, host, port) for port in ports]
+
+
+def _list_service_endpoints(cluster: ClusterContext, check: CheckName) -> list[Endpoint]:
+    """Return the ready endpoints of the Service that ``check`` tests, if the cluster has one."""
+    endpoints = []
+    # The cluster's Services do not depend on the version that a new node is declared with.
+    for profile in ALL_PROFILES:
+        if service := profile.endpoint_services.get(check):
+            endpoints += _read_service(cluster, check, service)
+    return endpoints
+
+
+def _read_service(cluster: ClusterContext, check: CheckName, service: str) -> list[Endpoint]:
+    endpoints = []
+    for endpoint_slice in cluster.kube.endpoint_slices(SYSTEM_NAMESPACE, service):
+        port_entries = endpoint_slice.get("ports") or ()
+        ports = [int(entry["port"]) for entry in port_entries if entry.get("port")]
+        for address in health.list_ready_addresses(endpoint_slice):
+            for port in ports:
+                endpoints.append(_make_endpoint(check, address, port))
+    return endpoints
+
+
+def _make_endpoint(check: CheckName, host: str, port: int) -> Endpoint:
+    return Endpoint(check, DESCRIPTIONS[check], host, port)

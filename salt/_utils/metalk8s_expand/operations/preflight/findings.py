@@ -44,29 +44,21 @@ HostOutcome = Literal["passed", "failed", "unreachable"]
 
 
 class FindingData(TypedDict):
-    """The JSON form of a preflight check that did not pass on a host.
-
-    ``found`` is the host's actual state, ``wanted`` the required state, and ``remedy`` the fix.
-    ``code`` identifies the cause for programs.
-    """
+    """The JSON form of a ``Finding``."""
 
     node: str
     check: str
-    # Reports of release 0.1.0 do not have this key.
     code: str
     found: str
     wanted: str
     remedy: str
-    # The commands in ``remedy``. Reports of earlier releases do not have this key.
+    # The commands in ``remedy``.
     commands: list[str]
     severity: str
 
 
 class PreflightData(TypedDict):
-    """The JSON result of checking whether hosts are fit to become nodes.
-
-    ``hosts`` has each host's outcome by node name, and ``findings`` the checks that did not pass.
-    """
+    """The JSON form of a ``PreflightResult``."""
 
     hosts: dict[str, HostOutcome]
     findings: list[FindingData]
@@ -101,15 +93,8 @@ class Finding:
 
     @classmethod
     def from_failure(cls, node: str, check: str, failure: CheckFailure) -> Finding:
-        return cls(
-            node=node,
-            check=check,
-            found=failure.found,
-            wanted=failure.wanted,
-            hint=failure.hint,
-            severity=failure.severity,
-            code=failure.code or check,
-        )
+        found, wanted, code = failure.found, failure.wanted, failure.code or check
+        return cls(node, check, found, wanted, failure.hint, failure.severity, code)
 
     def __str__(self) -> str:
         return str(self.as_problem)
@@ -137,12 +122,7 @@ def run_checks(
     hosts: Sequence[CheckContext],
     get_skipped_checks: Callable[[str], Collection[str]] = lambda node_name: (),
 ) -> list[Finding]:
-    """Run all preflight checks on all hosts, and return a Finding for each that does not pass.
-
-    The results are ordered by host, then by check. A failure is omitted if another check reports
-    its root cause. ``get_skipped_checks`` takes a node's name and returns the names of the checks
-    to skip.
-    """
+    """Return the findings by host and check, without those whose root cause another reports."""
     index = machines.build_index(hosts)
     findings = []
     for host in hosts:
@@ -153,10 +133,6 @@ def run_checks(
 
 
 def _check_host(host: CheckContext, skipped: Collection[str]) -> list[Finding]:
-    """Run the checks on one host, unless it is already in the cluster under another node name.
-
-    In that case, this conflict is the only result.
-    """
     # Malformed facts are reported by the checks that read them.
     with suppress(AttributeError, TypeError):
         if renamed := machines.check_renamed(host):
@@ -295,12 +271,16 @@ class PreflightResult:
             return PreflightError(message, hint=hint, problems=problems)
         return None
 
-    def as_dict(self) -> PreflightData:
+    @property
+    def outcomes(self) -> dict[str, HostOutcome]:
         outcomes: dict[str, HostOutcome] = dict.fromkeys(self.facts, "passed")
         for name in self.failed:
             outcomes[name] = "unreachable" if name in self.unreachable else "failed"
+        return outcomes
+
+    def as_dict(self) -> PreflightData:
         return {
-            "hosts": outcomes,
+            "hosts": self.outcomes,
             "findings": [finding.as_dict() for finding in self.findings],
             "unreachable": {name: error.as_dict() for name, error in self.unreachable.items()},
             "retcode": self.retcode,

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
 from metalk8s_expand.cluster.config.check_names import CheckName
@@ -18,17 +18,8 @@ from metalk8s_expand.cluster.hosts import duplicates, roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.operations.preflight import bgp_port, findings, ssh, trials
-from metalk8s_expand.operations.preflight.checks.context import (
-    BgpConnections,
-    CheckContext,
-    ClusterFacts,
-)
-from metalk8s_expand.operations.preflight.checks.facts import (
-    FACTS_SCHEMA,
-    CopyResult,
-    DnfResult,
-    HostFacts,
-)
+from metalk8s_expand.operations.preflight.checks.context import CheckContext, ClusterFacts
+from metalk8s_expand.operations.preflight.checks.facts import FACTS_SCHEMA, HostFacts
 from metalk8s_expand.operations.preflight.checks.machines import has_kubelet
 from metalk8s_expand.operations.preflight.cluster_facts import collect_cluster_facts
 from metalk8s_expand.operations.preflight.deployment_checks import run_deployment_checks
@@ -38,7 +29,7 @@ from metalk8s_expand.operations.preflight.facts_request import (
     build_request,
 )
 from metalk8s_expand.operations.preflight.findings import PreflightResult
-from metalk8s_expand.operations.preflight.peer_ports import PeerConnectivity, probe_peer_ports
+from metalk8s_expand.operations.preflight.peer_ports import probe_peer_ports
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.console.names import format_names
@@ -59,18 +50,6 @@ log = logging.getLogger(__name__)
 
 # Takes a node name, a step name and a message.
 ProgressCallback = Callable[[str, str, str], None]
-
-
-@dataclass(frozen=True)
-class _FactsResponse:
-    """The facts that the facts script gathered on one host, and when they arrived."""
-
-    facts: HostFacts
-    # The master's clock when the facts arrived.
-    received_at: float
-    bgp: BgpConnections | None
-    copy: CopyResult | None
-    dnf: DnfResult | None
 
 
 def announce_hosts(progress: ProgressCallback, nodes: Sequence[NodeSpec]) -> None:
@@ -196,27 +175,26 @@ def gather_facts_and_check_hosts(
     cluster_facts = _exclude_new_nodes(cluster_facts, nodes)
     new_members = {node.name: node.address for node in nodes if node.is_etcd}
     nodes_by_name = {node.name: node for node in nodes}
-    requests = {}
-    for node in nodes:
-        overrides = sources.get(node.name) or {}
-        requests[node.name] = build_request(node, cluster_facts, thresholds, new_members, overrides)
+    requests = {
+        node.name: build_request(
+            node, cluster_facts, thresholds, new_members, sources.get(node.name)
+        )
+        for node in nodes
+    }
 
-    def gather(target: Target) -> _FactsResponse:
+    def gather(target: Target) -> CheckContext:
         facts = _gather_facts(client, target, requests[target.name], settings)
-        received_at = clock.now()
         node = nodes_by_name[target.name]
-        host = CheckContext(node, facts, {}, received_at, cluster_facts, thresholds=thresholds)
+        host = CheckContext(node, facts, {}, clock.now(), cluster_facts, thresholds=thresholds)
         skipped = settings.get_skipped_checks(target.name)
         bgp = copy = dnf = None
         if CheckName.BGP not in skipped:
-            bgp = bgp_port.probe(
-                host, lambda request: _gather_facts(client, target, request, settings)
-            )
+            bgp = bgp_port.probe(host, lambda each: _gather_facts(client, target, each, settings))
         if CheckName.PACKAGES not in skipped:
             copy = trials.try_copy(client, target, host, settings.ssh_timeout)
         if CheckName.REPOSITORIES not in skipped:
             dnf = trials.try_dnf(client, target, host, settings.ssh_timeout)
-        return _FactsResponse(facts, received_at, bgp, copy, dnf)
+        return replace(host, bgp=bgp, copy=copy, dnf=dnf)
 
     # New etcd members listen only briefly, and all of them must do so while the existing members
     # are connecting. So the script is started on their hosts first, and on all of them at once.
@@ -228,46 +206,21 @@ def gather_facts_and_check_hosts(
         minions, list(cluster_facts.etcd_peers), list(new_members.values()), window, clock
     )
     responses = process.run_on_all(etcd_first, gather, max_parallel)
-    ordered_responses = {target.name: responses[target.name] for target in targets}
-    return _check_responses(nodes, ordered_responses, cluster_facts, wait_for_peers(), settings)
-
-
-def _check_responses(
-    nodes: Sequence[NodeSpec],
-    responses: Mapping[str, _FactsResponse | UnreachableError],
-    cluster_facts: ClusterFacts,
-    connectivity: PeerConnectivity,
-    settings: Settings,
-) -> PreflightResult:
-    """Run the preflight checks on the hosts that sent facts, and report the rest as unreachable."""
+    connectivity = wait_for_peers()
     unreachable = {}
-    all_host_facts = {}
-    for name, result in responses.items():
-        if isinstance(result, UnreachableError):
-            unreachable[name] = result
-        else:
-            all_host_facts[name] = result.facts
+    all_host_facts: dict[str, HostFacts] = {}
     hosts = []
-    for node in nodes:
-        response = responses.get(node.name)
-        if not isinstance(response, _FactsResponse):
+    for target in targets:
+        host = responses[target.name]
+        if isinstance(host, UnreachableError):
+            unreachable[target.name] = host
             continue
-        listen_start = response.received_at - (response.facts.get("elapsed") or 0.0)
-        listen_end = listen_start + settings.thresholds.etcd_window_s
-        hosts.append(
-            CheckContext(
-                node,
-                response.facts,
-                all_host_facts,
-                now=response.received_at,
-                cluster=cluster_facts,
-                inbound=connectivity.get_results(node.address, listen_start, listen_end),
-                thresholds=settings.thresholds,
-                bgp=response.bgp,
-                copy=response.copy,
-                dnf=response.dnf,
-            )
+        all_host_facts[host.name] = host.facts
+        start = host.now - (host.facts.get("elapsed") or 0.0)
+        inbound = connectivity.get_results(
+            host.node.address, start, start + thresholds.etcd_window_s
         )
+        hosts.append(replace(host, all_host_facts=all_host_facts, inbound=inbound))
     all_findings = findings.run_checks(hosts, settings.get_skipped_checks)
     log.debug(
         "checked %d hosts: %d findings, %d hosts unreachable",

@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from typing import cast
 
 from metalk8s_expand.operations.preflight.checks.context import Severity
-from metalk8s_expand.operations.preflight.findings import FindingData, PreflightData
-from metalk8s_expand.operations.preflight.results import CheckSshData, HostKeysData
+from metalk8s_expand.operations.preflight.checks.facts import HostFacts
+from metalk8s_expand.operations.preflight.findings import (
+    Finding,
+    FindingData,
+    PreflightData,
+    PreflightResult,
+)
+from metalk8s_expand.operations.preflight.results import ReachableHostData, ScannedHostData
 from metalk8s_expand.platform.console.error_text import list_problems, render_next_steps
 from metalk8s_expand.platform.console.formatting import format_count, format_seconds_range
 from metalk8s_expand.platform.console.grouping import (
@@ -24,9 +31,9 @@ from metalk8s_expand.platform.console.text import (
     build_text_block,
     render_text,
 )
-from metalk8s_expand.platform.errors import ErrorData
+from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.hints import Hint, join_hints, load_hint
-from metalk8s_expand.platform.problems import Problem, label_with_node, load_problems, to_problem
+from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
 from metalk8s_expand.platform.ssh.failures import PRINT_FINGERPRINTS
 
 MAX_NODES_PER_LINE = 5
@@ -40,10 +47,12 @@ NOT_VERIFIED = (
 VERIFIED = "Put each line below in the pillar, replacing the node's entry if it has one."
 
 
-def render_preflight(data: PreflightData) -> list[Block]:
+def render_preflight(result: PreflightResult | PreflightData) -> list[Block]:
     """Render a preflight result: summary, unreachable hosts, errors, warnings, unknown results."""
-    findings = data["findings"]
-    blocks = [_render_summary(data), *render_unreachable(data["unreachable"])]
+    if not isinstance(result, PreflightResult):
+        result = _load_result(result)
+    findings = result.findings
+    blocks = [_render_summary(result), *render_unreachable(result.unreachable)]
     entries = _render_findings(findings, Severity.ERROR)
     entries += _render_findings(findings, Severity.WARNING)
     if entries:
@@ -55,13 +64,35 @@ def render_preflight(data: PreflightData) -> list[Block]:
     return blocks
 
 
-def _render_summary(data: PreflightData) -> Block:
+def _load_result(data: PreflightData) -> PreflightResult:
+    """Load the result that the JSON form of a plan contains. It has no facts."""
+    unreachable = {
+        name: ExpandError(
+            error["message"],
+            problems=list_problems(error),
+            hint=load_hint(error["hint"], error["commands"]),
+            log=load_hint(error["log"], error["commands"]),
+            job=error["job"],
+        )
+        for name, error in data["unreachable"].items()
+    }
+    facts = {name: cast("HostFacts", {}) for name in data["hosts"]}
+    return PreflightResult(facts, unreachable, tuple(map(_load_finding, data["findings"])))
+
+
+def _load_finding(data: FindingData) -> Finding:
+    hint = load_hint(data["remedy"], data["commands"])
+    texts = (data["node"], data["check"], data["found"], data["wanted"])
+    return Finding(*texts, hint, Severity(data["severity"]), data["code"])
+
+
+def _render_summary(result: PreflightResult) -> Block:
     """Render a line such as "Preflight of 3 hosts: 2 errors, 1 warning"."""
-    severities = [finding["severity"] for finding in data["findings"]]
+    severities = [finding.severity for finding in result.findings]
     errors = severities.count(Severity.ERROR)
     warnings = severities.count(Severity.WARNING)
     unknown = len(severities) - errors - warnings
-    unreachable = len(data["unreachable"])
+    unreachable = len(result.unreachable)
     counts = []
     if errors:
         counts.append(Segment(format_count(errors, "error"), "bad"))
@@ -74,88 +105,86 @@ def _render_summary(data: PreflightData) -> Block:
         counts.append(Segment(format_count(unknown, "inconclusive check")))
     if not counts:
         counts.append(Segment("all hosts meet the requirements", "good"))
-    title = Segment(f"Preflight of {format_count(len(data['hosts']), 'host')}: ", "title")
+    title = Segment(f"Preflight of {format_count(len(result.outcomes), 'host')}: ", "title")
     segments = [title, counts[0]]
     for count in counts[1:]:
         segments += [Segment(", "), count]
     return build_text_block(*segments)
 
 
-def format_unknown_checks(findings: Iterable[FindingData]) -> list[Problem]:
+def format_unknown_checks(findings: Iterable[Finding | FindingData]) -> list[Problem]:
     """Return one line per check with an unknown result, naming its nodes and the first reason."""
-    findings_by_check: dict[str, list[FindingData]] = {}
-    for finding in findings:
-        if finding["severity"] not in (Severity.ERROR, Severity.WARNING):
-            findings_by_check.setdefault(finding["check"], []).append(finding)
+    findings_by_check: dict[str, list[Finding]] = {}
+    for each in findings:
+        finding = each if isinstance(each, Finding) else _load_finding(each)
+        if finding.severity == Severity.UNKNOWN:
+            findings_by_check.setdefault(finding.check, []).append(finding)
     lines = []
     for check, group in findings_by_check.items():
-        nodes = [str(finding["node"]) for finding in group]
+        nodes = [finding.node for finding in group]
         names = ", ".join(nodes[:MAX_NODES_PER_LINE])
         if len(nodes) > MAX_NODES_PER_LINE:
             names += ", …"
         location = f"{len(nodes)} nodes ({names})" if len(nodes) > 1 else f"node {names}"
         first = group[0]
-        reason = join_hints([first["found"], _load_hint(first)])
-        if any(finding["found"] != first["found"] for finding in group):
+        reason = join_hints([first.found, first.hint])
+        if any(finding.found != first.found for finding in group):
             reason = Hint(f"on {nodes[0]}, ", reason)
         lines.append(to_problem(Hint(f"{check} is unknown on {location}: ", reason)))
     return lines
 
 
-def _load_hint(finding: FindingData) -> Hint:
-    return load_hint(finding["remedy"], finding.get("commands"))
-
-
-def render_unreachable(errors: Mapping[str, ErrorData]) -> list[Block]:
+def render_unreachable(errors: Mapping[str, ExpandError]) -> list[Block]:
     """Render the errors of unreachable hosts, grouping hosts with the same cause."""
     if not errors:
         return []
 
     def get_node_and_cause(name: str) -> tuple[str, str]:
         error = errors[name]
-        parts = (error.get("message"), *list_problems(error), error.get("hint"), error.get("log"))
+        parts = (error.message, *error.problems, error.hint or None, error.log or None)
         return name, "\n".join(map(str, parts))
 
     entries = []
     for label, names in group_by_cause(errors, get_node_and_cause):
         first = errors[names[0]]
-        headline = build_paragraph(Segment(label, "title"), f": {first['message']}", indent=2)
-        details = [build_paragraph(problem, indent=4) for problem in list_problems(first)]
-        entries.append((headline, *details, *render_next_steps(first, indent=4)))
+        headline = build_paragraph(Segment(label, "title"), f": {first.message}", indent=2)
+        details = [build_paragraph(Hint(problem), indent=4) for problem in first.problems]
+        entries.append((headline, *details, *render_next_steps(first.as_dict(), indent=4)))
     heading = build_paragraph(Segment("Unreachable:", "bad"))
     return [Block(heading, entries=tuple(entries), noun="causes")]
 
 
-def _render_findings(findings: Iterable[FindingData], severity: Severity) -> list[Entry]:
+def _render_findings(findings: Iterable[Finding], severity: Severity) -> list[Entry]:
     """Render the failed checks of one severity, grouping hosts that have the same problem."""
 
-    def get_node_and_cause(finding: FindingData) -> tuple[str, str]:
-        cause = (finding["check"], finding["found"], finding["wanted"], finding["remedy"])
-        return str(finding["node"]), "\n".join(map(str, cause))
+    def get_node_and_cause(finding: Finding) -> tuple[str, str]:
+        cause = (finding.check, finding.found, finding.wanted, finding.hint)
+        return finding.node, "\n".join(map(str, cause))
 
     entries: list[Entry] = []
-    selected = [finding for finding in findings if finding["severity"] == severity]
+    selected = [finding for finding in findings if finding.severity == severity]
     for label, group in group_by_cause(selected, get_node_and_cause):
         first = group[0]
         details = []
-        if first["found"]:
-            details.append(first["found"])
-        if first["wanted"]:
-            details.append(f"(expected: {first['wanted']})")
+        if first.found:
+            details.append(first.found)
+        if first.wanted:
+            details.append(f"(expected: {first.wanted})")
         headline = build_paragraph(
             Segment(f"{severity} ", STYLE_BY_SEVERITY[severity]),
-            Segment(f"{label} {first['check']}", "title"),
+            Segment(f"{label} {first.check}", "title"),
             f": {' '.join(details)}",
         )
-        hint = build_paragraph(Segment("do next:", "title"), " ", _load_hint(first), indent=2)
-        entries.append((headline, hint) if first["remedy"] else (headline,))
+        hint = build_paragraph(Segment("do next:", "title"), " ", first.hint, indent=2)
+        entries.append((headline, hint) if first.hint else (headline,))
     return entries
 
 
-def render_ssh(data: CheckSshData) -> list[Block]:
-    """Render the result of ``check_ssh``: the hosts where salt-ssh will work, and any errors."""
-    reached = data["reached"]
-    unreachable = data["unreachable"]
+def render_ssh(
+    reached: Mapping[str, ReachableHostData],
+    unreachable: Mapping[str, ExpandError],
+    warnings: Sequence[Problem],
+) -> list[Block]:
     title = Segment(f"SSH to {format_count(len(reached) + len(unreachable), 'host')}: ", "title")
     usable = Segment(f"{len(reached)} ok", "good" if reached else "")
     failed = Segment(f"{len(unreachable)} failed", "bad" if unreachable else "")
@@ -172,15 +201,17 @@ def render_ssh(data: CheckSshData) -> list[Block]:
         if host.get("note")
     ]
     blocks += render_warnings(notes, Segment("Note: ", "title"), reached)
-    return [*blocks, *render_warnings(load_problems(data["warnings"], data["warning_details"]))]
+    return [*blocks, *render_warnings(warnings)]
 
 
-def render_host_keys(data: HostKeysData) -> str:
+def render_host_keys(
+    hosts: Mapping[str, ScannedHostData], unreachable: Mapping[str, ExpandError]
+) -> str:
     """Render the result of ``host_keys``, including YAML that can be pasted into the pillar."""
     pillar_lines: list[str] = []
     notes: list[Problem] = []
     introduction = VERIFIED
-    for name, host in data["hosts"].items():
+    for name, host in hosts.items():
         if host["declared"] == "same":
             notes.append(label_with_node("host-key-matches", name, "presents its declared key"))
             continue
@@ -200,7 +231,7 @@ def render_host_keys(data: HostKeysData) -> str:
         sections.append(introduction)
         sections.append("\n".join(["metalk8s_expand:", "  nodes:", *pillar_lines]))
     if notes:
-        sections.append(join_hints(group_messages(notes, data["hosts"]), "\n").text)
-    if data["unreachable"]:
-        sections.append(render_text(render_unreachable(data["unreachable"])))
+        sections.append(join_hints(group_messages(notes, hosts), "\n").text)
+    if unreachable:
+        sections.append(render_text(render_unreachable(unreachable)))
     return "\n\n".join(sections)

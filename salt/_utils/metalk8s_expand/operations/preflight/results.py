@@ -1,11 +1,8 @@
-"""The JSON results of the ``check_ssh`` and ``host_keys`` commands."""
+"""What ``check_ssh`` and ``host_keys`` report about one host."""
 
 from __future__ import annotations
 
 from typing import Literal, TypedDict
-
-from metalk8s_expand.platform.errors import ErrorData
-from metalk8s_expand.platform.problems import ProblemData
 
 
 class _RequiredHostData(TypedDict):
@@ -22,19 +19,6 @@ class ReachableHostData(_RequiredHostData, total=False):
 
     # Set if that Python is too old, but the master's pre-flight script will install a newer one.
     note: str
-
-
-class CheckSshData(TypedDict):
-    """The JSON result of ``check_ssh``, which tests whether salt-ssh will work on each host.
-
-    Hosts are keyed by node name.
-    """
-
-    reached: dict[str, ReachableHostData]
-    unreachable: dict[str, ErrorData]
-    warnings: list[str]
-    warning_details: list[ProblemData]
-    retcode: int
 
 
 class HostKeyData(TypedDict):
@@ -58,16 +42,3 @@ class ScannedHostData(TypedDict):
     keys: list[HostKeyData]
     # The node's pillar entry with the first key filled in, as one line of YAML.
     line: str
-
-
-class HostKeysData(TypedDict):
-    """The JSON result of ``host_keys``, which fetches each host's SSH host keys.
-
-    Hosts are keyed by node name.
-    """
-
-    # Whether the key of every host in ``hosts`` is verified.
-    verified: bool
-    hosts: dict[str, ScannedHostData]
-    unreachable: dict[str, ErrorData]
-    retcode: int

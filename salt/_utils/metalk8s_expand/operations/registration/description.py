@@ -3,13 +3,17 @@
 This is the inverse of creating Node objects from the pillar. A Node is included only if applying
 the generated entry would not change it. Labels and taints that an agent may maintain are omitted,
 because a declaration would fight that agent over them.
+
+A Node's ``managedFields`` tell them apart. Agents cannot be listed, because a client's default name
+as a field manager is that of its program. So the operators' clients are recognized, and any other
+manager may be an agent.
 """
 
 from __future__ import annotations
 
 import fnmatch
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, TypedDict
 
@@ -26,11 +30,16 @@ from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED, OwnedFields
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.cluster.nodes.roles import PROFILES, Profile, Taint
 from metalk8s_expand.cluster.nodes.spec import DEFAULT_KEY_DIRECTORY, KEY_NAME, SshSpec
-from metalk8s_expand.operations.registration import field_managers
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
 from metalk8s_expand.platform.hints import Command, Hint, Text, join_hints
-from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name, get_taints
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.metadata import (
+    FIELD_MANAGER,
+    get_labels,
+    get_metadata,
+    get_name,
+    get_taints,
+)
+from metalk8s_expand.platform.kubernetes.types import ManagedFieldsEntry, NodeObject
 from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.parsing.suggestions import join_names, suggest_names
 from metalk8s_expand.platform.sanitize import sanitize
@@ -44,6 +53,13 @@ CONTROLLER_TAINT_PREFIXES = (
     "ToBeDeletedByClusterAutoscaler",
     "weave.works/kured",
 )
+# kubectl appends its subcommand, as in "kubectl-label".
+KUBECTL_PREFIX = "kubectl"
+# Every browser has this name, and so has MetalK8s's UI.
+BROWSER = "Mozilla"
+# Beyond ten managers, the API server merges the oldest ones under this name, whoever they are.
+MERGED_MANAGERS = "ancient-changes"
+NODE_CONTROLLER = "kube-controller-manager"
 
 
 class EntryData(TypedDict, total=False):
@@ -229,7 +245,7 @@ def _split_labels(
     "label KEY". Reserved labels, routine labels and those of known roles are in neither result.
     A custom label is always included if this project has set it.
     """
-    agent_labels = field_managers.find_agent_labels(node_obj)
+    agent_labels = _find_agent_labels(node_obj)
     custom = {}
     undeclarable = []
     for key, value in get_labels(node_obj).items():
@@ -257,7 +273,7 @@ def _split_taints(
     Taints that controllers manage are in neither result. A taint is always included if this
     project has set it, or if a profile has it.
     """
-    is_agents_list = field_managers.has_agent_written_taints(node_obj)
+    is_agents_list = _has_agent_written_taints(node_obj)
     in_profiles = {taint for profile in profiles.values() for taint in profile.taints}
     declarable = []
     undeclarable = []
@@ -414,3 +430,56 @@ def _find_most_common(values: Iterable[Any]) -> Any:
     """Return the most frequent value (the first one in a tie), or None if there are no values."""
     counts = Counter(values).most_common(1)
     return counts[0][0] if counts else None
+
+
+def _find_agent_labels(node_obj: NodeObject) -> set[str]:
+    """Return the keys of the labels that have a manager, but no operator among their managers.
+
+    A label has no manager only if it predates that record, or the record was cleared. Nothing then
+    suggests an agent.
+    """
+    operators = _find_operators(node_obj)
+    by_operators: set[str] = set()
+    by_others: set[str] = set()
+    for entry in _list_entries(node_obj):
+        keys = by_operators if entry.get("manager") in operators else by_others
+        keys.update(_list_label_keys(entry))
+    return by_others - by_operators
+
+
+def _has_agent_written_taints(node_obj: NodeObject) -> bool:
+    """Return whether the last change to the Node's taints may be an agent's.
+
+    The taints are one atomic list, which its last writer manages as a whole. The node controller
+    writes it on every Node, so its name says nothing about the taints that are not its own.
+    """
+    known = {NODE_CONTROLLER, *_find_operators(node_obj)}
+    return any(
+        "f:taints" in entry.get("fieldsV1", {}).get("f:spec", {})
+        and entry.get("manager") not in known
+        for entry in _list_entries(node_obj)
+    )
+
+
+def _find_operators(node_obj: NodeObject) -> set[str]:
+    """Return the managers that act for an operator.
+
+    That includes any tool that has given the Node a role. The version label is no such sign,
+    because an upgrade writes it with the default name of all Python clients.
+    """
+    operators = {FIELD_MANAGER, BROWSER}
+    for entry in _list_entries(node_obj):
+        manager = entry.get("manager") or ""
+        has_set_role = any(map(roles.is_core_role_key, _list_label_keys(entry)))
+        if manager.startswith(KUBECTL_PREFIX) or (has_set_role and manager != MERGED_MANAGERS):
+            operators.add(manager)
+    return operators
+
+
+def _list_entries(node_obj: NodeObject) -> Sequence[ManagedFieldsEntry]:
+    return get_metadata(node_obj).get("managedFields") or ()
+
+
+def _list_label_keys(entry: ManagedFieldsEntry) -> Collection[str]:
+    fields = entry.get("fieldsV1", {}).get("f:metadata", {}).get("f:labels", {})
+    return [key.removeprefix("f:") for key in fields if key.startswith("f:")]

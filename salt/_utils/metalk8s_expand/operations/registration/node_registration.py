@@ -26,7 +26,7 @@ from metalk8s_expand.cluster.nodes.cordon import (
     is_cordoned_by_deployment,
     is_cordoned_by_us,
 )
-from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED, OwnedFields
+from metalk8s_expand.cluster.nodes.manifest import OwnedFields
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.workloads.recovery import PodFilter
 from metalk8s_expand.cluster.workloads.recovery_rules import DISTURBANCE_ANNOTATION
@@ -34,18 +34,8 @@ from metalk8s_expand.deployments.health import versions
 from metalk8s_expand.operations.registration import ownership_record
 from metalk8s_expand.operations.registration.blockers import find_blocker
 from metalk8s_expand.operations.registration.evictions import SchedulingChange, describe_displaced
-from metalk8s_expand.operations.registration.ownership_record import LEGACY_CONFIG_MAP
-from metalk8s_expand.operations.registration.ownership_store import (
-    migrate_legacy_records,
-    read_records,
-    write_record,
-)
-from metalk8s_expand.platform.errors import (
-    ConflictError,
-    ExpandError,
-    SettingsError,
-    raise_if_error,
-)
+from metalk8s_expand.operations.registration.ownership_store import StoredRecord, load_records
+from metalk8s_expand.platform.errors import ConflictError, ExpandError, SettingsError
 from metalk8s_expand.platform.hints import Command, Hint, join_hints
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube
@@ -90,7 +80,7 @@ def observe(
     Records are returned for the nodes in ``names``, or for all nodes if it is None.
     ``with_managers`` keeps the ``managedFields`` in a list of all Nodes, which costs memory.
     """
-    owned, record_errors = read_records(kube, names, kube.config_map(*LEGACY_CONFIG_MAP))
+    owned, record_errors = load_records(kube, names)
     # Read the Nodes last. Many clients write them, and fresher data causes fewer conflicts.
     nodes = {}
     if names is None or len(names) != 1:
@@ -138,58 +128,37 @@ def register(
     about to deploy, may be new. A change is also refused if it displaces a Pod, other than those
     that the caller's drain had to leave and that it ``may_stop``.
     """
-    changes, blocker = retry_on_conflict(
-        lambda: _try_register(kube, node, test, added_roles, is_proxy_stale, may_stop),
-        _limit_attempts(node.name),
-    )
+
+    def attempt() -> tuple[FieldChanges, Problem | None]:
+        record = StoredRecord(kube, node.name)
+        node_obj = kube.node(node.name)
+        termination.ensure_not_terminating(node_obj, "register", node)
+        changes: FieldChanges = [{"path": "Node", "found": None, "wanted": "created and cordoned"}]
+        is_record_outdated, blocker = False, None
+        if node_obj is not None:
+            drift = manifest.find_drift(node, node_obj, record.owned)
+            changes = [asdict(change) for change in drift]
+            is_record_outdated = ownership_record.is_outdated(node, node_obj, record.owned)
+            blocker = _find_patch_blocker(node, node_obj, changes, added_roles)
+            update = SchedulingChange.create(node, node_obj, drift)
+            blocker = blocker or _explain_displacement(kube, node, update, may_stop)
+            if manifest.is_self_registered(node_obj) and not is_cordoned(node_obj):
+                changes.append(asdict(manifest.Change("spec.unschedulable", None, "true")))
+        if is_proxy_stale:
+            label = manifest.Change(f"metadata.labels[{manifest.STALE_PROXY_LABEL}]", None, "true")
+            changes.append(asdict(label))
+        log.debug("Node %s: %d changes needed (dry run: %s)", node.name, len(changes), test)
+        if (changes or is_record_outdated) and blocker is None and not test:
+            _apply(kube, node, node_obj, record, is_proxy_stale)
+        return changes, blocker
+
+    changes, blocker = retry_on_conflict(attempt, _limit_attempts(node.name))
     # Raised outside the retry loop, because another attempt would not help.
     if blocker is not None:
         raise ConflictError(
             Hint("the Node was not changed: ", blocker), code="node-change-blocked", node=node.name
         )
     return changes
-
-
-def _try_register(
-    kube: Kube,
-    node: NodeSpec,
-    test: bool,
-    added_roles: Collection[str],
-    is_proxy_stale: bool,
-    may_stop: PodFilter,
-) -> tuple[FieldChanges, Problem | None]:
-    """Make one attempt to create or patch the Node. With ``test``, only compare.
-
-    Returns the needed changes, and the reason why they are not allowed (None if they are). Nothing
-    is written if there is such a reason.
-    """
-    shared = kube.config_map(*LEGACY_CONFIG_MAP)
-    records, record_errors = read_records(kube, [node.name], shared)
-    raise_if_error(record_errors.get(node.name))
-    owned = records.get(node.name, NOTHING_OWNED)
-    node_obj = kube.node(node.name)
-    termination.ensure_not_terminating(node_obj, "register", node)
-    changes: FieldChanges
-    if node_obj is None:
-        changes = [{"path": "Node", "found": None, "wanted": "created and cordoned"}]
-        is_record_outdated = False
-        blocker = None
-    else:
-        drift = manifest.find_drift(node, node_obj, owned)
-        changes = [asdict(change) for change in drift]
-        is_record_outdated = ownership_record.is_outdated(node, node_obj, owned)
-        blocker = _find_patch_blocker(node, node_obj, changes, added_roles)
-        update = SchedulingChange.create(node, node_obj, drift)
-        blocker = blocker or _explain_displacement(kube, node, update, may_stop)
-        if manifest.is_self_registered(node_obj) and not is_cordoned(node_obj):
-            changes.append(asdict(manifest.Change("spec.unschedulable", None, "true")))
-    if is_proxy_stale:
-        label = manifest.Change(f"metadata.labels[{manifest.STALE_PROXY_LABEL}]", None, "true")
-        changes.append(asdict(label))
-    log.debug("Node %s: %d changes needed (dry run: %s)", node.name, len(changes), test)
-    if (changes or is_record_outdated) and blocker is None and not test:
-        _apply(kube, node, node_obj, owned, shared, is_proxy_stale)
-    return changes, blocker
 
 
 def _find_patch_blocker(
@@ -309,26 +278,19 @@ def _apply(
     kube: Kube,
     node: NodeSpec,
     node_obj: NodeObject | None,
-    owned: OwnedFields,
-    shared: JsonObject | None,
+    record: StoredRecord,
     is_proxy_stale: bool,
 ) -> None:
     """Create or patch the Node, and update its ownership record.
 
-    The record is a ConfigMap. It is written before the change, listing both the old and the new
-    labels and taints, so that an interruption loses none. Afterward it is reduced to the new ones.
-    ``owned`` is its current content. ``shared`` is the single ConfigMap in which the first release
-    kept the records of all Nodes, if it exists; it is split into per-Node ConfigMaps first.
+    During the change, the record lists both the old and the new labels and taints, so that an
+    interruption loses none.
     """
+    owned = record.owned
     interim = ownership_record.build_interim_record(node, node_obj or {}, owned)
     final = ownership_record.build_final_record(node, node_obj or {}, owned)
-    try:
-        migrate_legacy_records(kube, shared)
-    except ExpandError:
-        # RBAC may not allow writing records, which is fine if this Node's record does not change.
-        if not owned == interim == final:
-            raise
-    write_record(kube, node.name, owned, interim)
+    record.migrate(is_required=not owned == interim == final)
+    record.replace(interim)
     if node_obj is None:
         created = kube.create_node(manifest.build_new_node_object(node, is_proxy_stale))
         final = ownership_record.bind_to_uid(final, created)
@@ -341,7 +303,7 @@ def _apply(
     # record keeps listing labels or taints that the Node no longer has, which the next command
     # corrects.
     with suppress(ConflictError):
-        write_record(kube, node.name, interim, final)
+        record.replace(final)
 
 
 def _patch_node(

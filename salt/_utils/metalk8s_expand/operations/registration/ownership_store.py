@@ -17,7 +17,7 @@ from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
-from metalk8s_expand.cluster.nodes.manifest import OwnedFields
+from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED, OwnedFields
 from metalk8s_expand.operations.registration import ownership_record
 from metalk8s_expand.operations.registration.ownership_record import (
     EMPTY_RECORD,
@@ -25,7 +25,13 @@ from metalk8s_expand.operations.registration.ownership_record import (
     LEGACY_CONFIG_MAP,
     NAMESPACE,
 )
-from metalk8s_expand.platform.errors import ConflictError, SettingsError, UnreachableError
+from metalk8s_expand.platform.errors import (
+    ConflictError,
+    ExpandError,
+    SettingsError,
+    UnreachableError,
+    raise_if_error,
+)
 from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.api import MAX_CONNECTIONS, JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube, explain_forbidden, store_config_map
@@ -39,23 +45,49 @@ MAX_WRITE_ATTEMPTS = 5
 _READ_PURPOSE = "read what registrations have set on Nodes"
 
 
+class StoredRecord:
+    """The ownership record of one Node, as a registration reads and replaces it."""
+
+    def __init__(self, kube: Kube, name: str) -> None:
+        self._kube = kube
+        self._name = name
+        self._shared = kube.config_map(*LEGACY_CONFIG_MAP)
+        records, errors = read_records(kube, [name], self._shared)
+        raise_if_error(errors.get(name))
+        self.owned = records.get(name, NOTHING_OWNED)
+
+    def migrate(self, is_required: bool) -> None:
+        try:
+            _migrate_legacy_records(self._kube, self._shared)
+        except ExpandError:
+            # RBAC may not allow writing records, which is fine if this one does not change.
+            if is_required:
+                raise
+
+    def replace(self, new: OwnedFields) -> None:
+        _write_record(self._kube, self._name, self.owned, new)
+        self.owned = new
+
+
+def load_records(
+    kube: Kube, names: Sequence[str] | None
+) -> tuple[dict[str, OwnedFields], dict[str, SettingsError]]:
+    """Return the valid records of these Nodes, or of all, and an error for each corrupt one."""
+    return read_records(kube, names, kube.config_map(*LEGACY_CONFIG_MAP))
+
+
 def has_record(kube: Kube, name: str) -> bool:
     """Return whether an ownership record is stored for the Node ``name``, even a corrupt one."""
-    records, errors = read_records(kube, [name], kube.config_map(*LEGACY_CONFIG_MAP))
+    records, errors = load_records(kube, [name])
     return bool(records or errors)
 
 
 def read_records(
     kube: Kube, names: Sequence[str] | None, shared: JsonObject | None
 ) -> tuple[dict[str, OwnedFields], dict[str, SettingsError]]:
-    """Read the ownership records of the named Nodes.
+    """Use the legacy ConfigMap ``shared`` for the Nodes that have none of their own.
 
-    ``names=None`` reads all records. Returns the valid records and an error for each corrupt one,
-    both by Node name.
-
-    ``shared`` is the legacy ConfigMap that held the records of all Nodes, and is used for Nodes
-    without a ConfigMap of their own. The caller must read it before this call: in the other order,
-    a migration between the two reads would hide a record.
+    It must be read first: in the other order, a migration between the reads would hide a record.
     """
     legacy_lines = _get_data(shared)
     config_maps = _read_config_maps(kube, names)
@@ -74,12 +106,8 @@ def read_records(
     return records, errors
 
 
-def write_record(kube: Kube, name: str, old: OwnedFields, new: OwnedFields) -> None:
-    """Replace the stored ownership record of a Node.
-
-    Does nothing if ``old`` equals ``new``. Raises ConflictError if the stored record is not
-    ``old``, or if other clients keep writing its ConfigMap.
-    """
+def _write_record(kube: Kube, name: str, old: OwnedFields, new: OwnedFields) -> None:
+    """Raise ConflictError if the stored record is not ``old``, or others keep writing it."""
     if old == new:
         return
 
@@ -116,11 +144,11 @@ def delete_record(kube: Kube, name: str) -> None:
 
     Any records in the legacy shared ConfigMap are migrated first, so that no copy remains there.
     """
-    migrate_legacy_records(kube, kube.config_map(*LEGACY_CONFIG_MAP))
+    _migrate_legacy_records(kube, kube.config_map(*LEGACY_CONFIG_MAP))
     kube.delete_config_map(NAMESPACE, name)
 
 
-def migrate_legacy_records(kube: Kube, shared: JsonObject | None) -> None:
+def _migrate_legacy_records(kube: Kube, shared: JsonObject | None) -> None:
     """Split the legacy ConfigMap ``shared`` into one ConfigMap per Node, then empty it.
 
     Per-Node ConfigMaps that already exist are left unchanged. Does nothing if ``shared`` is None or
@@ -169,11 +197,7 @@ def _read_config_maps(kube: Kube, names: Collection[str] | None) -> dict[str, Js
 
 
 def _write_config_map(kube: Kube, name: str, line: str, config_map: JsonObject | None) -> None:
-    """Write ``line``, a serialized ownership record, to the ConfigMap of the Node ``name``.
-
-    ``config_map`` is the ConfigMap as it was last read, or None to create it. The namespace is
-    created if it is missing.
-    """
+    """``config_map`` is the ConfigMap as it was last read, or None to create it."""
     data = {KEY: line}
     if store_config_map(kube, NAMESPACE, name, data, config_map):
         return

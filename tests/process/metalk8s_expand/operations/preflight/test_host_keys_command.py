@@ -16,7 +16,7 @@ from metalk8s_expand.cluster.hosts import undeclared_nodes
 from metalk8s_expand.cluster.nodes.manifest import build_manifest
 from metalk8s_expand.commands.preflight import host_keys
 from metalk8s_expand.operations.preflight.render import render_host_keys
-from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.platform.errors import SettingsError, UnreachableError
 from metalk8s_expand.platform.ssh import host_keys as ssh_host_keys
 from metalk8s_expand.platform.ssh.client import SshClient
 from metalk8s_expand.platform.ssh.host_keys import HostKey, scan_keys
@@ -56,7 +56,7 @@ def test_keys_are_lines_for_the_pillar(sshd: Sshd) -> None:
     [key] = data["hosts"]["w-1"]["keys"]
     assert key["key"] == public(sshd)
     assert (data["verified"], data["hosts"]["w-1"]["declared"], data["retcode"]) == (False, None, 0)
-    text = render_host_keys(data)
+    text = render_host_keys(data["hosts"], {})
     assert text.startswith("NOT VERIFIED")
     assert key["fingerprint"] in text
     lines = yaml.safe_load(text[text.index("metalk8s_expand:") :])
@@ -98,7 +98,7 @@ def test_name_of_no_node_is_rejected(make_runner, name):
 
 
 def test_declared_key_needs_no_line(sshd: Sshd) -> None:
-    text = render_host_keys(run_host_keys(port=sshd.port, host_key=public(sshd)))
+    text = render_host_keys(run_host_keys(port=sshd.port, host_key=public(sshd))["hosts"], {})
     assert text == "w-1: presents its declared key"
 
 
@@ -106,14 +106,15 @@ def test_undeclared_key_of_host_is_named(sshd: Sshd) -> None:
     other = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIPJ0dRLQyBC2Jp2OJ6gSZOOwRZqdW9UzoTzjfjJUk0hH"
     data = run_host_keys(port=sshd.port, host_key=other)
     assert data["hosts"]["w-1"]["declared"] == "other"
-    assert "w-1: does NOT present its declared key" in render_host_keys(data)
+    assert "w-1: does NOT present its declared key" in render_host_keys(data["hosts"], {})
 
 
 def test_host_without_ssh_server_is_reported() -> None:
     data = run_host_keys(port=free_port())
     assert (data["hosts"], data["retcode"]) == ({}, 4)
     assert "no SSH server offers a host key" in data["unreachable"]["w-1"]["message"]
-    assert "w-1" in render_host_keys(data)
+    error = UnreachableError(data["unreachable"]["w-1"]["message"])
+    assert "w-1: no SSH server" in render_host_keys({}, {"w-1": error})
 
 
 def test_text_of_host_that_is_no_key_is_dropped() -> None:

@@ -2,37 +2,31 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
+from metalk8s_expand.operations.preflight.findings import Finding, PreflightResult, Severity
 from metalk8s_expand.operations.preflight.render import format_unknown_checks, render_preflight
 from metalk8s_expand.platform.console.text import DEFAULT_WIDTH, MAX_HEIGHT, render_text
 from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.problems import to_problem
 
 
-def finding(
-    node: str = "w-1", check: str = "ports", severity: str = "error", **texts: str
-) -> dict[str, str]:
-    return {"node": node, "check": check, "found": "in use: 10250", "wanted": "free", "remedy": "ss --listening --tcp",
-            "severity": severity, **texts}  # fmt: skip
+def finding(node="w-1", check="ports", severity="error", **texts):
+    texts = {"found": "in use: 10250", "wanted": "free", "remedy": "ss --listening --tcp", **texts}
+    return Finding(node, check, *texts.values(), Severity(severity))
 
 
-def data(*findings: dict[str, str], **unreachable: UnreachableError) -> dict[str, Any]:
-    hosts = dict.fromkeys([*(item["node"] for item in findings), *unreachable], "failed")
-    return {
-        "hosts": hosts,
-        "findings": findings,
-        "unreachable": {key: error.as_dict() for key, error in unreachable.items()},
-    }
+def data(*findings, **unreachable):
+    return PreflightResult({each.node: {} for each in findings}, unreachable, findings)
 
 
-def render(result: dict[str, Any], height: int | None = MAX_HEIGHT) -> str:
+def render(result, height=MAX_HEIGHT):
+    assert render_text(render_preflight(result.as_dict())) == render_text(render_preflight(result))
     return render_text(render_preflight(result), height=height)
 
 
 def test_preflight_without_findings_is_one_line() -> None:
-    assert render({**data(), "hosts": {"a": "passed", "b": "passed"}}) == (
+    assert render(PreflightResult({"a": {}, "b": {}})) == (
         "Preflight of 2 hosts: all hosts meet the requirements"
     )
     assert render(data()).startswith("Preflight of 0 hosts")
@@ -95,7 +89,7 @@ def test_unreachable_host_has_cause_and_remedy() -> None:
 
 
 def test_unreachable_host_shows_its_further_problems() -> None:
-    error = UnreachableError("sudo needs a password", problems=["python3 is missing"])
+    error = UnreachableError("sudo needs a password", problems=[to_problem("python3 is missing")])
     assert "    python3 is missing" in render(data(gone=error)).splitlines()
 
 
@@ -118,7 +112,7 @@ def test_unresponsive_fleet_is_one_cause() -> None:
 
 
 def test_line_breaks_in_facts_do_not_break_lines() -> None:
-    assert "a b c (expected" in render(data(finding(found="a\n\tb\r\nc")))
+    assert len(render(data(finding(found="a\n\tb\r\nc"))).splitlines()) == 4
 
 
 @pytest.mark.parametrize("length", [10, 40, 200])
@@ -133,5 +127,6 @@ def test_preflight_with_long_texts_fits_into_terminal(length: int) -> None:
     )
     text = render(result, height=None)
     assert max(map(len, text.splitlines())) <= DEFAULT_WIDTH
-    assert all(word in text for words in texts.values() for word in words.split())
+    kept = result.findings[0]
+    assert all(word in text for word in f"{kept.found} {kept.wanted} {kept.hint}".split())
     assert len(render(result).splitlines()) <= MAX_HEIGHT

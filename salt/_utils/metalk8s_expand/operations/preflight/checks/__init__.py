@@ -7,14 +7,12 @@ and enter ``registry`` through a decorator. docs/dev/extend.md explains how to a
 
 # Importing a module registers its checks.
 from metalk8s_expand.operations.preflight.checks import (  # noqa: F401
-    bgp,
     connectivity,
     firewall,
     identity,
     leftovers,
     links,
     network,
-    repositories,
     resources,
     software,
     sysctls,

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from itertools import product
 from typing import NamedTuple
 
@@ -33,6 +32,10 @@ CHECK_BY_LISTEN_ERROR = {"EADDRINUSE": CheckName.PORTS, "EADDRNOTAVAIL": CheckNa
 # Connection errors in the host's facts. "No route to the host" is also how firewalld rejects.
 NO_ROUTE = "no route to the network"
 REFUSED = "connection refused"
+BGP_HINT = (
+    "allow TCP 179 in both directions between this host and every node on the workload plane,"
+    " and IP-in-IP if they are in different subnets"
+)
 
 
 class _Attempt(NamedTuple):
@@ -53,13 +56,11 @@ def check_api(host: CheckContext) -> CheckFailure | None:
     failures, endpoint_count = _list_failed_connections(host, CheckName.API)
     if not failures:
         return None
-    failure = CheckFailure(
-        "; ".join(failures),
-        "a connection",
-        "allow TCP 6443 from this host to the API servers",
-        Severity.ERROR if len(failures) == endpoint_count else Severity.WARNING,
+    hint = "allow TCP 6443 from this host to the API servers"
+    severity = Severity.ERROR if len(failures) == endpoint_count else Severity.WARNING
+    return CheckFailure(
+        "; ".join(failures), "a connection", _adapt_hint(host, CheckName.API, hint), severity
     )
-    return _adapt_hint(host, CheckName.API, failure)
 
 
 @check(CheckName.ARTIFACTS)
@@ -73,8 +74,9 @@ def check_artifacts(host: CheckContext) -> CheckFailure | None:
         return None
     endpoint = host.cluster.select_endpoints(CheckName.ARTIFACTS)[0]
     hint = f"allow TCP {endpoint.port} from this host to {endpoint.host}"
-    failure = CheckFailure("; ".join(failures), "a connection", hint)
-    return _adapt_hint(host, CheckName.ARTIFACTS, failure)
+    return CheckFailure(
+        "; ".join(failures), "a connection", _adapt_hint(host, CheckName.ARTIFACTS, hint)
+    )
 
 
 @check(CheckName.SALT_MASTER)
@@ -84,25 +86,21 @@ def check_salt_master(host: CheckContext) -> CheckFailure | None:
     if not failures:
         return None
     hint = "allow TCP 4505 and 4506 from this host to the Salt master"
-    failure = CheckFailure("; ".join(failures), "connections", hint)
-    return _adapt_hint(host, CheckName.SALT_MASTER, failure)
+    return CheckFailure(
+        "; ".join(failures), "connections", _adapt_hint(host, CheckName.SALT_MASTER, hint)
+    )
 
 
-def _adapt_hint(host: CheckContext, check_name: CheckName, failure: CheckFailure) -> CheckFailure:
-    """Replace the failure's hint to open a firewall if the errors point to another cause."""
+def _adapt_hint(host: CheckContext, check_name: CheckName, hint: str) -> str:
+    """Replace the hint to open a firewall if the errors point to another cause."""
     connections = host.facts.get("connections") or {}
     for endpoint in host.cluster.select_endpoints(check_name):
         host_port = join_host_port(endpoint.host, endpoint.port)
-        error = connections.get(host_port)
-        if error == NO_ROUTE:
-            hint = Hint(f"add a route to {endpoint.host} to the host's network configuration")
-            return replace(failure, hint=hint)
-        if error == REFUSED:
-            hint = Hint(
-                f"check that the server at {host_port} is running; if it is, ", failure.hint
-            )
-            return replace(failure, hint=hint)
-    return failure
+        if connections.get(host_port) == NO_ROUTE:
+            return f"add a route to {endpoint.host} to the host's network configuration"
+        if connections.get(host_port) == REFUSED:
+            return f"check that the server at {host_port} is running; if it is, {hint}"
+    return hint
 
 
 def _list_failed_connections(host: CheckContext, check_name: CheckName) -> tuple[list[str], int]:
@@ -274,3 +272,33 @@ def _list_failed_attempts(attempts: Sequence[_Attempt]) -> list[str]:
             "check that no firewall blocks these connections",
         )
     return failures
+
+
+@check(CheckName.BGP)
+def check_bgp(host: CheckContext) -> CheckFailure | None:
+    """Check that Calico's BGP port is open to and from a MetalK8s host.
+
+    Their addresses decide which of two nodes connects to the other, so both directions are needed.
+    Reaching only some peers is a warning, because the fault may lie with the others.
+
+    Limits: It connects from the bootstrap node to the host, and from the host to up to three nodes.
+    A lone node does not listen yet, so a refusal passes until two are Ready. It does not try
+    IP-in-IP, or a host that already listens on port 179.
+    """
+    if host.bgp is None:
+        return None
+    inbound, outbound = host.bgp.inbound, host.bgp.outbound
+    failures = [f"to {peer}: {error}" for peer, error in outbound.items() if error]
+    is_blocked = bool(inbound) or len(failures) == len(outbound)
+    if inbound:
+        failures.append(f"from the bootstrap node to {host.bgp.endpoint}: {inbound}")
+    if failures:
+        severity = Severity.ERROR if is_blocked else Severity.WARNING
+        return CheckFailure("; ".join(failures), "connections", BGP_HINT, severity)
+    if inbound is None or None in outbound.values():
+        raise UnknownFactError(
+            f"could not test the connections to and from {host.bgp.endpoint}",
+            BGP_HINT,
+            (CheckName.PRIVILEGE,),
+        )
+    return None

@@ -1,4 +1,4 @@
-"""Check for software on the host that conflicts with the deployment.
+"""Check for software on the host that conflicts with the deployment, or that it cannot install.
 
 A saltenv's lists of packages, services and ports take precedence over those in this module.
 """
@@ -28,6 +28,7 @@ from metalk8s_expand.operations.preflight.checks.context import (
 )
 from metalk8s_expand.operations.preflight.checks.facts import ServiceState
 from metalk8s_expand.operations.preflight.checks.registry import check
+from metalk8s_expand.platform import dnf_messages
 from metalk8s_expand.platform.hints import Command, Hint
 
 # Every node runs the API proxy, even if the saltenv lists its port only for masters.
@@ -68,6 +69,16 @@ DEPLOYED_SERVICES = ("containerd", "kubelet")
 # The deployment starts these. A minion is no conflict, so ``SERVICES`` lacks it.
 REQUIRED_SERVICES = (*DEPLOYED_SERVICES, "salt-minion")
 WILDCARD_ADDRESSES = ("", "0.0.0.0", "::")
+# The IDs of the cluster's own repositories start with this.
+CLUSTER_PREFIX = "metalk8s-"
+# These checks report why dnf could not be tried.
+DNF_PREREQUISITES = (
+    CheckName.OS,
+    CheckName.PRIVILEGE,
+    CheckName.DISK,
+    CheckName.FILESYSTEM,
+    CheckName.ARTIFACTS,
+)
 
 
 def list_packages_to_query(requirements: HostRequirements) -> tuple[str, ...]:
@@ -206,10 +217,7 @@ def _check_copy(host: CheckContext) -> CheckFailure | None:
 
 
 def _find_missing_directories(host: CheckContext) -> CheckFailure | None:
-    """Return a failure if the kubelet package is installed but one of its directories is missing.
-
-    Release 0.1.0 of this project deleted them when it reset a host.
-    """
+    """A host that release 0.1.0 has reset has the kubelet package without its directories."""
     if host.profile.creates_kubelet_directories:
         return None
     missing = require_fact(host.facts.get("missing_directories"), "missing_directories")
@@ -363,3 +371,80 @@ def check_selinux(host: CheckContext) -> CheckFailure | None:
             code="selinux-enforcing-at-boot",
         )
     return None
+
+
+@check(CheckName.REPOSITORIES)
+def check_repositories(host: CheckContext) -> CheckFailure | None:
+    """Check that the host's dnf can resolve the deployment's packages, without installing them.
+
+    Limits: It runs only on MetalK8s, and not on a prepared host. It misses a wrong signature or
+    a conflict between files. dnf downloads the metadata of all enabled repositories, and modular
+    packages that may lack theirs, to a temporary directory in ``/var/cache``; after three minutes,
+    the result is unknown. Its plugins run as usual, so subscription-manager may refresh its list of
+    repositories.
+    """
+    if host.dnf is None or host.dnf["outcome"] == "resolved":
+        return None
+    output = host.dnf["output"]
+    if host.dnf["outcome"] == "unknown":
+        raise _build_unknown(output)
+    found = f"dnf reports: {output}"
+    wanted = f"dnf can install the packages of version {host.node.version}"
+    severity = Severity.WARNING if host.has_software else Severity.ERROR
+    is_missing = re.search(dnf_messages.MISSING_PACKAGE, output)
+    unavailable = re.search(dnf_messages.UNAVAILABLE_REPOSITORY, output)
+    # A repository that dnf may skip only explains a missing package.
+    if unavailable and (is_missing or dnf_messages.SKIPPED_REPOSITORIES not in output):
+        return _report_repository(host, unavailable["subject"], found, wanted)
+    if is_missing and host.dnf["outcome"] == "no-repositories":
+        hint = Hint(
+            "enable the host's OS repositories, which on RHEL takes a registration or a mirror; to"
+            " list them, run as root on the host: ",
+            Command("dnf repolist --all"),
+        )
+        return CheckFailure(found, wanted, hint, severity, code="repositories-none-enabled")
+    # The deployment has its own ways to replace the packages of another release.
+    if host.preparation and host.preparation.version != host.node.version:
+        severity = Severity.WARNING
+    general = Hint("fix what dnf reports on the host, and then run: ", host.node.command())
+    advice = dnf_messages.find_hint(output, "the host") or general
+    if host.dnf["outcome"] == "locked":
+        advice = Hint(
+            "delete the version lock that hides this package; to find it, run as root on the"
+            " host: ",
+            Command("cat /etc/dnf/plugins/versionlock.list"),
+        )
+    return CheckFailure(found, wanted, advice, severity, code="repositories-dnf-failed")
+
+
+def _build_unknown(reason: str) -> UnknownFactError:
+    return UnknownFactError(f"could not resolve the packages: {reason}", None, DNF_PREREQUISITES)
+
+
+def _report_repository(host: CheckContext, name: str, found: str, wanted: str) -> CheckFailure:
+    """Report a repository whose metadata dnf could not read."""
+    severity = Severity.WARNING if host.has_software else Severity.ERROR
+    if not name.startswith(CLUSTER_PREFIX):
+        hint = Hint(
+            f"correct the URL of {name} or the network path to it, or disable that repository if it"
+            " is not needed; to test it, run as root on the host: ",
+            Command(f"dnf makecache --repo={name}"),
+        )
+        if host.cluster.has_proxy:
+            hint = Hint(
+                "check proxy in /etc/dnf/dnf.conf, since dnf does not use the proxies of"
+                " bootstrap.yaml; to test it, run as root on the host: ",
+                Command(f"dnf makecache --repo={name}"),
+            )
+        return CheckFailure(found, wanted, hint, severity, code="repositories-unavailable")
+    if "GPG" not in found:
+        # The deployment need not use every repository that the cluster serves.
+        raise _build_unknown(found)
+    return CheckFailure(
+        found,
+        wanted,
+        "the cluster's metadata is not signed; on the host, move repo_gpgcheck=1 from"
+        " /etc/dnf/dnf.conf to each section in /etc/yum.repos.d",
+        severity,
+        code="repositories-signature-required",
+    )
