@@ -23,13 +23,13 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.preflight import ssh
+from metalk8s_expand.operations.preflight.findings import ReachableHostData, ScannedHostData
 from metalk8s_expand.operations.preflight.hosts import run_host_preflight
 from metalk8s_expand.operations.preflight.render import (
     render_host_keys,
     render_preflight,
     render_ssh,
 )
-from metalk8s_expand.operations.preflight.results import ReachableHostData, ScannedHostData
 from metalk8s_expand.platform.console.launcher_form import adapt_text
 from metalk8s_expand.platform.errors import ExpandError, UnreachableError
 from metalk8s_expand.platform.hints import Hint, build_command

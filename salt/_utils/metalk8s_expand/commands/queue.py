@@ -10,9 +10,8 @@ from metalk8s_expand.commands.lifecycle import run_and_report
 from metalk8s_expand.operations.expansion.options import ExpandOptions
 from metalk8s_expand.operations.expansion.planning.plan import SelectPlan
 from metalk8s_expand.operations.expansion.request import ExpandRequest
-from metalk8s_expand.operations.queue.render import render_requests
 from metalk8s_expand.operations.queue.store import submit_request
-from metalk8s_expand.operations.queue.worker import QueueWorker
+from metalk8s_expand.operations.queue.worker import QueueWorker, render_requests
 
 
 def request(ctx: CommandContext, node: object, retry: bool = False) -> Result:
@@ -38,4 +37,4 @@ def work(ctx: CommandContext) -> Result:
         ctx.cluster.kube, ctx.cluster.leases(), ctx.settings, expand_nodes, ctx.clock
     )
     result = worker.process()
-    return ctx.render(render_requests, result)
+    return ctx.render(lambda _: render_requests(result, worker.skipped.values()), result)

@@ -37,11 +37,7 @@ from metalk8s_expand.runs.plans import build_rejection
 
 
 def build_node_manifest(ctx: CommandContext, name: str, overrides: Mapping[str, Any]) -> Result:
-    """Return the Node manifest of the node ``name`` as a dictionary.
-
-    The node is either declared in the pillar or described by ``overrides``, the node settings given
-    as command arguments.
-    """
+    """Return the manifest of a node that the pillar or the arguments ``overrides`` describe."""
     settings, _ = ctx.resolve(build_single_node_request(name, overrides))
     return dict(build_manifest(settings.node(name)))
 
@@ -96,11 +92,7 @@ def register(
 
 
 def declare(ctx: CommandContext, nodes: Names = None) -> Result | str:
-    """Generate pillar data that declares the existing Nodes as they are. Changes nothing.
-
-    Raises SettingsError for a name that matches no Node, and ConflictError if a Node that was named
-    explicitly cannot be expressed as a pillar entry.
-    """
+    """Generate pillar data that declares the existing Nodes as they are."""
     selected = selection.parse_selection(nodes)
     requested_names = selected.nodes or ()
     observation = node_registration.observe(ctx.cluster.kube, with_managers=True)
@@ -139,11 +131,7 @@ def declare(ctx: CommandContext, nodes: Names = None) -> Result | str:
 def _describe_observed_nodes(
     ctx: CommandContext, observation: node_registration.RegisteredNodes, names: list[str]
 ) -> GeneratedPillar:
-    """Generate pillar data for the named Nodes.
-
-    A Node is listed as ``undescribed`` instead if it is terminating, or if its ownership record is
-    corrupt.
-    """
+    """A Node is ``undescribed`` if it is terminating, or if its ownership record is corrupt."""
     excluded = {
         name: Hint(observation.describe_record_error(name))
         for name in names
@@ -162,10 +150,7 @@ def _describe_observed_nodes(
 
 
 def render_declaration(description: GeneratedPillar, master_id: str) -> str:
-    """Render generated pillar data as the text of a YAML file.
-
-    Comments at the top list the Nodes, labels and taints that are left out.
-    """
+    """Render a YAML file, with comments that list what is left out."""
     import yaml
 
     count = len(description.pillar["nodes"])

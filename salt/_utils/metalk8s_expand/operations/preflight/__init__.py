@@ -2,6 +2,6 @@
 
 ``cluster_checks`` comes first, and needs no host. For the hosts, start at ``hosts``. It collects
 ``cluster_facts``, and sends ``platform/remote/host_facts.py`` to each host with a
-``facts_request``. ``peer_ports`` and ``bgp_port`` add the results of real connections. ``findings``
+``facts_request``. ``peer_ports`` and ``trials`` add the results of real attempts. ``findings``
 then runs all ``checks`` on those facts, and ``render`` prints the outcome.
 """

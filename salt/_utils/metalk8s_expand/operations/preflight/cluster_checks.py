@@ -55,16 +55,11 @@ def check_cluster(
     nodes: Sequence[NodeSpec],
     ignored_jobs: Collection[str] = (),
 ) -> ExpandError | None:
-    """Return an error if the cluster is not ready for these nodes, otherwise None.
+    """Return an error that lists all problems. The most serious one determines its class.
 
-    The cluster is not ready if it is unhealthy, if another orchestration is running on the Salt
-    master, or if the control plane is only partly upgraded. The error lists all problems, and the
-    most serious one determines its class.
-
-    A caller that will change the cluster must hold the lock. Another run that is
-    merely waiting for that lock is not reported, but its node deployments are if they are still
-    running. ``ignored_jobs`` are the IDs of Salt jobs to disregard, because the caller will not
-    touch their nodes.
+    A caller that will change the cluster must hold the lock. A run that merely waits for it is not
+    reported, but its running deployments are. ``ignored_jobs`` are Salt jobs whose nodes the caller
+    will not touch.
     """
     health_problems = find_health_problems(cluster, snapshot, settings, nodes)
     operations = running_operations.list_operations(cluster, ignored_jobs)
@@ -102,7 +97,6 @@ def find_health_problems(
     settings: Settings,
     nodes: Sequence[NodeSpec],
 ) -> list[Problem]:
-    """Return a message for each API server or etcd problem that prevents adding these nodes."""
     problems = find_api_problems(cluster.kube)
     if snapshot.etcd_error:
         return [*problems, snapshot.etcd_error.as_problem]
@@ -138,11 +132,7 @@ def find_version_blockers(
     settings: Settings,
     nodes: Sequence[NodeSpec],
 ) -> dict[str, Problem]:
-    """Return a message for each node whose version in the pillar is not the cluster's, by name.
-
-    Nodes for which the ``version`` preflight check is skipped are not compared. The result is empty
-    if the cluster's version is unknown.
-    """
+    """Return a message for each node whose declared version is not the cluster's, by name."""
     version = cluster.version(snapshot.control_plane) if nodes else None
     if version is None:
         return {}
@@ -203,7 +193,6 @@ def _read_salt_master_version(cluster: ClusterContext) -> str | None:
 
 
 def _build_health_hint(cluster: ClusterContext, settings: Settings) -> Hint:
-    """Return hints for an unhealthy control plane, with steps for etcd members that are down."""
     members = cluster.list_members() or []
     etcd_nodes = cluster.kube.nodes(roles.format_label_key(roles.ETCD))
     addresses = collect_node_addresses(settings.nodes, etcd_nodes)
@@ -240,12 +229,7 @@ def _exclude_pending_members(
     settings: Settings,
     nodes: Sequence[NodeSpec],
 ) -> list[Member]:
-    """Return ``members`` without the etcd members whose addition was left unfinished.
-
-    Those are learners left by an interrupted run, and members of ``nodes`` that were
-    added but have never started. The current command will finish adding them or remove them, so
-    they must not make etcd count as unhealthy.
-    """
+    """Leave out the members whose addition is unfinished. They must not count as unhealthy."""
     # This run promotes or removes the learners that an interrupted run added.
     record = read_journal(cluster.kube) if any(member.learner for member in members) else None
     managed_urls = set(find_leftovers(settings, record, members).values())

@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
 from itertools import filterfalse
-from typing import Any
+from typing import Any, Literal
 from urllib.parse import urlsplit
 
 from metalk8s_expand.cluster.config import cluster_values
@@ -71,12 +71,7 @@ def collect_cluster_facts(
     names: Iterable[str] | None = None,
     snapshot: ClusterSnapshot | None = None,
 ) -> ClusterFacts:
-    """Collect what the preflight checks need to know about the cluster: Nodes, networks, keys.
-
-    Facts that cannot be determined are left empty, and the checks that need them then report an
-    unknown result. Minion keys and saltenvs are looked up for the nodes in ``names``, by default
-    all nodes in the pillar.
-    """
+    """Collect the facts for the nodes in ``names``, or for all. Unknown ones stay empty."""
     names = list(settings.nodes if names is None else names)
     needs_etcd = any(
         settings.nodes[name].is_control_plane for name in names if name in settings.nodes
@@ -98,7 +93,7 @@ def collect_cluster_facts(
     added_roles = _find_added_roles(cluster, snapshot, settings, names)
     facts = ClusterFacts(
         nodes=_describe_nodes(cluster, nodes, settings.nodes),
-        endpoints=list_endpoints(cluster, cluster_pillar, active_nodes, profiles.values()),
+        endpoints=_list_endpoints(cluster, cluster_pillar, active_nodes, profiles.values()),
         etcd_peers=_find_etcd_peers(active_nodes, members),
         down_members=frozenset(member.name for member in members or () if member.healthy is None),
         keys={name: compute_fingerprint(key) for name, key in minion_keys.items()},
@@ -117,7 +112,7 @@ def collect_cluster_facts(
         refuses_cgroup_v1=_refuses_cgroup_v1(kubelet_options, bootstrap_node),
         kubelet_options=kubelet_options,
         unreadable_versions=unreadable_versions,
-        architecture=_get_architecture(bootstrap_node) if bootstrap_node else "",
+        architecture=_get_node_info(bootstrap_node or {}, "architecture"),
         workload_mtu=int(config.single(cluster_values.WORKLOAD_MTU) or 0) or None,
         lacks_dns_upstream=bool(cluster_pillar) and not cluster_pillar.get("dns_upstream"),
         resolv_conf=kubelet_options.get("resolvConf"),
@@ -143,7 +138,7 @@ def _find_etcd_peers(
     nodes: Sequence[NodeObject], members: Sequence[Member] | None
 ) -> dict[str, str]:
     """Return the addresses of the members that a new one must reach, by node name."""
-    labeled = collect_role_addresses(nodes, roles.ETCD)
+    labeled = _collect_role_addresses(nodes, roles.ETCD)
     if not members:
         return labeled
     voters = quorum.list_voters(members)
@@ -188,10 +183,10 @@ def _list_host_ports(cluster: ClusterContext, name: str) -> list[HostPort]:
     ]
 
 
-def _get_architecture(node: NodeObject) -> str:
-    """Return the architecture that the Node's kubelet reports, or an empty string."""
-    node_info = (node.get("status") or {}).get("nodeInfo") or {}
-    return str(node_info.get("architecture") or "")
+def _get_node_info(
+    node: NodeObject, key: Literal["architecture", "machineID", "systemUUID"]
+) -> str:
+    return str(((node.get("status") or {}).get("nodeInfo") or {}).get(key) or "")
 
 
 def _refuses_cgroup_v1(kubelet_options: Mapping[str, Any], bootstrap: NodeObject | None) -> bool:
@@ -241,11 +236,6 @@ def _read_pillar(cluster: ClusterContext, minion_id: str | None = None) -> Mappi
 def _describe_nodes(
     cluster: ClusterContext, nodes: Sequence[NodeObject], declared_names: Collection[str]
 ) -> dict[str, ExistingNode]:
-    """Return the addresses, hardware identifiers and state of each Node, by name.
-
-    The data comes from the Node object and from the master's cache of its minion's grains.
-    ``declared_names`` are the names of the nodes listed in the pillar.
-    """
     macs = {}
     workload_addresses = {}
     for name, grains in cluster.minions().grains(map(get_name, nodes)):
@@ -257,7 +247,6 @@ def _describe_nodes(
     for node in nodes:
         name = get_name(node)
         status = node.get("status") or {}
-        node_info = status.get("nodeInfo") or {}
         addresses = tuple(
             canonicalize(str(entry["address"]))
             for entry in status.get("addresses") or ()
@@ -267,8 +256,8 @@ def _describe_nodes(
         existing_nodes[name] = ExistingNode(
             name=name,
             addresses=addresses,
-            machine_id=str(node_info.get("machineID") or ""),
-            product_uuid=str(node_info.get("systemUUID") or ""),
+            machine_id=_get_node_info(node, "machineID"),
+            product_uuid=_get_node_info(node, "systemUUID"),
             macs=macs.get(name, ()),
             version=get_labels(node).get(VERSION_LABEL, ""),
             deployed=health.is_deployed(node),
@@ -292,12 +281,7 @@ def _get_workload_address(grains: Mapping[str, Any]) -> str:
 def _read_configuration(
     cluster: ClusterContext, settings: Settings, cluster_pillar: Mapping[str, Any]
 ) -> ClusterConfiguration:
-    """Return the cluster's configuration, such as its networks. Unreadable values stay unknown.
-
-    The copy in ``settings.cluster`` is used if there is one, because reading it again renders the
-    pillar, which takes seconds with thousands of nodes. Missing values are filled in from
-    ``cluster_pillar``, the key ``metalk8s:cluster`` of the bootstrap node's pillar.
-    """
+    """Prefer the copy in ``settings``: rendering the pillar takes seconds with many nodes."""
     try:
         config = settings.cluster or read_cluster_configuration(cluster.opts)
     except SettingsError as error:
@@ -310,7 +294,6 @@ def _read_configuration(
 def _read_cluster_pillar(
     cluster: ClusterContext, bootstrap_node: NodeObject | None
 ) -> Mapping[str, Any]:
-    """Return ``metalk8s:cluster`` from the bootstrap node's pillar, or an empty mapping."""
     if bootstrap_node is None:
         return {}
     pillar = _read_pillar(cluster, get_name(bootstrap_node))
@@ -318,22 +301,17 @@ def _read_cluster_pillar(
     return cluster_pillar if isinstance(cluster_pillar, Mapping) else {}
 
 
-def list_endpoints(
+def _list_endpoints(
     cluster: ClusterContext,
     cluster_pillar: Mapping[str, Any],
     nodes: Sequence[NodeObject],
     profiles: Iterable[HostProfile],
 ) -> tuple[Endpoint, ...]:
-    """Return the endpoints that new hosts must reach: API servers, artifact store, Salt master.
-
-    ``cluster_pillar`` is the pillar key ``metalk8s:cluster``. ``profiles`` provide the port of the
-    package repository, in case no other artifact store is found.
-    """
     # A new host is not to blame for an API server that is down.
     ready_nodes = [node for node in nodes if not health.find_ready_problems(node)]
     api_servers = [
         Endpoint(CheckName.API, f"API server of {name}", address, API_PORT)
-        for name, address in collect_role_addresses(ready_nodes, roles.MASTER).items()
+        for name, address in _collect_role_addresses(ready_nodes, roles.MASTER).items()
     ]
     artifacts = _list_artifact_endpoints(cluster, cluster_pillar)
     if not artifacts:
@@ -343,13 +321,13 @@ def list_endpoints(
             for profile in profiles
             if profile.requirements.repository_port
         ]
-        for address in collect_role_addresses(nodes, roles.BOOTSTRAP).values():
+        for address in _collect_role_addresses(nodes, roles.BOOTSTRAP).values():
             for port in dict.fromkeys(ports):
                 artifacts.append(Endpoint(CheckName.ARTIFACTS, "package repository", address, port))
     return (*api_servers, *artifacts, *_list_master_endpoints(cluster, cluster_pillar, nodes))
 
 
-def collect_role_addresses(nodes: Iterable[NodeObject], role: str) -> dict[str, str]:
+def _collect_role_addresses(nodes: Iterable[NodeObject], role: str) -> dict[str, str]:
     """Return the internal IP addresses of the Nodes that have a role, by name."""
     addresses = {}
     for node in nodes:
@@ -361,11 +339,7 @@ def collect_role_addresses(nodes: Iterable[NodeObject], role: str) -> dict[str, 
 def _list_artifact_endpoints(
     cluster: ClusterContext, cluster_pillar: Mapping[str, Any]
 ) -> list[Endpoint]:
-    """Return the endpoints of the server from which hosts download the cluster's software.
-
-    Its URL is taken from the Salt master's configuration, or else from the pillar. Without a URL,
-    its Service is used. The list is empty if no usable address is found.
-    """
+    """Locate the HTTP server from which hosts download the cluster's software."""
     url = read_extension_options(cluster.opts).get("artifacts")
     if not url:
         url = (cluster_pillar.get("artifacts") or {}).get("url")
@@ -383,17 +357,15 @@ def _list_artifact_endpoints(
             url,
         )
         return []
-    return [_make_endpoint(CheckName.ARTIFACTS, canonicalize(host), port)]
+    return [
+        Endpoint(CheckName.ARTIFACTS, DESCRIPTIONS[CheckName.ARTIFACTS], canonicalize(host), port)
+    ]
 
 
 def _list_master_endpoints(
     cluster: ClusterContext, cluster_pillar: Mapping[str, Any], nodes: Sequence[NodeObject]
 ) -> list[Endpoint]:
-    """Return the addresses and ports at which a new minion will connect to the Salt master.
-
-    The address comes from the pillar, or else from the Salt master's Service, or else from
-    the bootstrap Node. The list is empty if none of them has one.
-    """
+    """Return where a new minion will connect to the Salt master."""
     ports = [int(cluster.opts[key]) for key in ("publish_port", "ret_port")]
     address = (cluster_pillar.get("bootstrap") or {}).get("address")
     if not address:
@@ -402,33 +374,23 @@ def _list_master_endpoints(
         minion_endpoints = [endpoint for endpoint in service_endpoints if endpoint.port in ports]
         if minion_endpoints:
             return minion_endpoints
-        address = next(iter(collect_role_addresses(nodes, roles.BOOTSTRAP).values()), None)
+        address = next(iter(_collect_role_addresses(nodes, roles.BOOTSTRAP).values()), None)
     if not address:
         return []
     host = canonicalize(str(address))
-    return [_make_endpoint(CheckName.SALT_MASTER, host, port) for port in ports]
+    return [
+        Endpoint(CheckName.SALT_MASTER, DESCRIPTIONS[CheckName.SALT_MASTER], host, port)
+        for port in ports
+    ]
 
 
 def _list_service_endpoints(cluster: ClusterContext, check: CheckName) -> list[Endpoint]:
-    """Return the ready endpoints of the Service that ``check`` tests, if the cluster has one."""
     endpoints = []
     # The cluster's Services do not depend on the version that a new node is declared with.
     for profile in ALL_PROFILES:
-        if service := profile.endpoint_services.get(check):
-            endpoints += _read_service(cluster, check, service)
+        service = profile.endpoint_services.get(check)
+        for each in cluster.kube.endpoint_slices(SYSTEM_NAMESPACE, service) if service else ():
+            ports = [int(entry["port"]) for entry in each.get("ports") or () if entry.get("port")]
+            for address in health.list_ready_addresses(each):
+                endpoints += [Endpoint(check, DESCRIPTIONS[check], address, port) for port in ports]
     return endpoints
-
-
-def _read_service(cluster: ClusterContext, check: CheckName, service: str) -> list[Endpoint]:
-    endpoints = []
-    for endpoint_slice in cluster.kube.endpoint_slices(SYSTEM_NAMESPACE, service):
-        port_entries = endpoint_slice.get("ports") or ()
-        ports = [int(entry["port"]) for entry in port_entries if entry.get("port")]
-        for address in health.list_ready_addresses(endpoint_slice):
-            for port in ports:
-                endpoints.append(_make_endpoint(check, address, port))
-    return endpoints
-
-
-def _make_endpoint(check: CheckName, host: str, port: int) -> Endpoint:
-    return Endpoint(check, DESCRIPTIONS[check], host, port)

@@ -15,16 +15,14 @@ from metalk8s_expand.deployments.cluster_wide.known_profiles import DEFAULT_PROF
 from metalk8s_expand.operations.preflight.checks import (
     firewall,
     leftovers,
-    links,
+    network,
     resources,
     software,
-    sysctls,
     system,
 )
 from metalk8s_expand.operations.preflight.checks.connectivity import ETCD_PORTS, list_etcd_ports
 from metalk8s_expand.operations.preflight.checks.context import ClusterFacts
-from metalk8s_expand.operations.preflight.checks.packet_filter.nftables import CLUSTER_TABLES
-from metalk8s_expand.operations.preflight.checks.packet_filter.rules import CLUSTER_CHAINS
+from metalk8s_expand.operations.preflight.checks.packet_filter import CLUSTER_CHAINS, CLUSTER_TABLES
 from metalk8s_expand.platform.parsing.addresses import parse_address
 
 # The disk benchmark stops at whichever limit it reaches first.
@@ -123,7 +121,7 @@ class FactsRequest(TypedDict, total=False):
 # services and sysctls to the node's deployment.
 DEFAULT_REQUEST: FactsRequest = {
     "modules": system.MODULES,
-    "sysctls": sysctls.list_sysctls_to_query(DEFAULT_PROFILE),
+    "sysctls": system.list_sysctls_to_query(DEFAULT_PROFILE),
     "directories": resources.DIRECTORIES,
     "packages": software.list_packages_to_query(DEFAULT_PROFILE.requirements),
     "services": software.list_services_to_query(DEFAULT_PROFILE.requirements),
@@ -138,11 +136,10 @@ def build_request(
     new_members: Mapping[str, str] = {},
     sources: HostReadOverrides | None = None,
 ) -> FactsRequest:
-    """Return the request that tells the facts script what to gather on a node's host.
+    """Return the request for a node's host.
 
     ``new_members`` has the addresses of all new etcd nodes by name. They all listen at the same
-    time, so they can test their connections to each other. ``sources`` is for test labs: it
-    overrides what the script reads on the host, such as file paths.
+    time, so they can test their connections to each other.
     """
     endpoints = [endpoint for endpoint in cluster.endpoints if endpoint.host != node.address]
     hostnames = {endpoint.host for endpoint in endpoints if parse_address(endpoint.host) is None}
@@ -154,11 +151,12 @@ def build_request(
     ]
     profile = cluster.get_profile(node)
     requirements = profile.requirements
+    services = ipaddress.ip_network(cluster.service_cidr) if cluster.service_cidr else None
     request: FactsRequest = {
         **DEFAULT_REQUEST,
         "packages": software.list_packages_to_query(requirements),
         "services": software.list_services_to_query(requirements),
-        "sysctls": sysctls.list_sysctls_to_query(profile),
+        "sysctls": system.list_sysctls_to_query(profile),
         "ports": software.list_ports_to_query(requirements, node.roles),
         "node": node.name,
         "seconds": thresholds.probe_timeout_s,
@@ -169,7 +167,7 @@ def build_request(
         "filters": firewall.get_ip_version(node.address),
         "cluster_rules": {"tables": CLUSTER_TABLES, "chains": CLUSTER_CHAINS},
         "resolve": sorted(hostnames),
-        "route": _get_first_address(cluster.service_cidr) if cluster.service_cidr else None,
+        "route": str(services[min(1, services.num_addresses - 1)]) if services else None,
         "sources": dict(sources or {}),
     }
     if added_roles := cluster.added_roles.get(node.name):
@@ -178,7 +176,7 @@ def build_request(
         request["adds_etcd"] = node.is_etcd
     if requirements.sysctls:
         request["sysctl_ini"] = True
-    if cluster.workload_mtu and (peers := links.select_ping_targets(node, cluster)):
+    if cluster.workload_mtu and (peers := network.select_ping_targets(node, cluster)):
         request["workload_paths"] = {"peers": peers, "mtu": cluster.workload_mtu}
     if node.is_etcd:
         _add_etcd_tests(request, node, cluster, thresholds, new_members)
@@ -188,12 +186,6 @@ def build_request(
     return request
 
 
-def _get_first_address(cidr: str) -> str:
-    """Return the first host address of a network, or its only address."""
-    network = ipaddress.ip_network(cidr)
-    return str(network[min(1, network.num_addresses - 1)])
-
-
 def _add_etcd_tests(
     request: FactsRequest,
     node: NodeSpec,
@@ -201,11 +193,6 @@ def _add_etcd_tests(
     thresholds: Thresholds,
     new_members: Mapping[str, str],
 ) -> None:
-    """Add the tests for a future etcd node to ``request``, in place.
-
-    They are TCP connections to and from the other etcd nodes, and a benchmark of the disk.
-    ``new_members`` has the addresses of all etcd nodes that are being added, by name.
-    """
     existing = [address for name, address in cluster.etcd_peers.items() if name != node.name]
     joining = [
         address

@@ -17,8 +17,10 @@ from typing import Literal, TypedDict
 from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.operations.preflight.checks import machines, registry
+from metalk8s_expand.operations.preflight.checks import identity
 from metalk8s_expand.operations.preflight.checks.context import (
+    REGISTERED,
+    Check,
     CheckContext,
     CheckFailure,
     ClusterFacts,
@@ -26,7 +28,6 @@ from metalk8s_expand.operations.preflight.checks.context import (
     UnknownFactError,
 )
 from metalk8s_expand.operations.preflight.checks.facts import HostFacts
-from metalk8s_expand.operations.preflight.checks.registry import Check
 from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.errors import ErrorData, ExpandError, PreflightError, UnreachableError
@@ -35,7 +36,7 @@ from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.sanitize import sanitize
 
 # All checks by name, in the order in which they run.
-CHECKS: Mapping[str, Check] = {name.value: registry.CHECKS[name] for name in CheckName}
+CHECKS: Mapping[str, Check] = {name.value: REGISTERED[name] for name in CheckName}
 # These show that a deployment takes nothing from another cluster or node, so they must pass. All
 # others only predict whether it will work.
 OWNERSHIP_CHECKS = (CheckName.LEFTOVERS, CheckName.STALE_NODE)
@@ -101,7 +102,6 @@ class Finding:
 
     @property
     def as_problem(self) -> Problem:
-        """The failed check as a one-line message, for use in a list of errors or warnings."""
         message = Hint(f"{self.check}: {self.found} (expected: {self.wanted}); ", self.hint)
         return Problem(self.code, message, self.node, f"node {self.node}: ")
 
@@ -123,7 +123,7 @@ def run_checks(
     get_skipped_checks: Callable[[str], Collection[str]] = lambda node_name: (),
 ) -> list[Finding]:
     """Return the findings by host and check, without those whose root cause another reports."""
-    index = machines.build_index(hosts)
+    index = identity.build_index(hosts)
     findings = []
     for host in hosts:
         findings += _check_host(
@@ -135,9 +135,9 @@ def run_checks(
 def _check_host(host: CheckContext, skipped: Collection[str]) -> list[Finding]:
     # Malformed facts are reported by the checks that read them.
     with suppress(AttributeError, TypeError):
-        if renamed := machines.check_renamed(host):
+        if renamed := identity.check_renamed(host):
             return [Finding.from_failure(host.name, CheckName.STALE_NODE.value, renamed)]
-        host = dataclasses.replace(host, replaced_node=machines.find_replaced_node(host))
+        host = dataclasses.replace(host, replaced_node=identity.find_replaced_node(host))
     failures = {}
     for name, check in CHECKS.items():
         if name not in skipped and (failure := _run_check(host, name, check)):
@@ -176,11 +176,7 @@ def _run_check(host: CheckContext, name: str, check: Check) -> CheckFailure | No
 
 
 def _is_explained(failure: CheckFailure, failures: Mapping[str, CheckFailure]) -> bool:
-    """Return whether ``failure`` can be omitted because another check reports its root cause.
-
-    ``failures`` has all failures of the same host by check name. An error is only omitted in favor
-    of another error; a warning or an unknown result also in favor of a warning.
-    """
+    """Return whether a failure of at least the same severity reports the root cause."""
     sufficient = {Severity.ERROR}
     if failure.severity != Severity.ERROR:
         sufficient.add(Severity.WARNING)
@@ -207,7 +203,6 @@ def find_terminating(nodes: Iterable[NodeSpec], cluster: ClusterFacts) -> dict[s
 
 
 def select_errors(findings: Iterable[Finding]) -> list[Finding]:
-    """Return the check results of severity "error", the only ones that keep a node from joining."""
     return [finding for finding in findings if finding.severity == Severity.ERROR]
 
 
@@ -252,10 +247,7 @@ class PreflightResult:
         return PreflightError.retcode if self.failed else 0
 
     def error(self) -> ExpandError | None:
-        """Return one error that lists the problems of all hosts, or None if all hosts pass.
-
-        It is an UnreachableError if any host is unreachable, otherwise a PreflightError.
-        """
+        """Return one error that lists the problems of all hosts, or None if all hosts pass."""
         problems = [error.as_problem for error in self.unreachable.values()]
         problems += [finding.as_problem for finding in select_errors(self.findings)]
         hint = "follow the advice for each host"
@@ -285,3 +277,42 @@ class PreflightResult:
             "unreachable": {name: error.as_dict() for name, error in self.unreachable.items()},
             "retcode": self.retcode,
         }
+
+
+class _RequiredHostData(TypedDict):
+    # The duration of the SSH call.
+    seconds: float
+    # The version of the host's Python.
+    python: str
+    # The path of that Python.
+    interpreter: str
+
+
+class ReachableHostData(_RequiredHostData, total=False):
+    """A host on which salt-ssh will work."""
+
+    # Set if that Python is too old, but the master's pre-flight script will install a newer one.
+    note: str
+
+
+class HostKeyData(TypedDict):
+    """One SSH host key."""
+
+    type: str
+    # The key in the format of the pillar's ssh:host_key.
+    key: str
+    fingerprint: str
+
+
+class ScannedHostData(TypedDict):
+    """The SSH host keys that one host presents."""
+
+    host: str
+    port: int
+    # "same" if the host key in the pillar is one of ``keys``, else "other". None if unset.
+    declared: Literal["same", "other"] | None
+    # Whether its minion vouches for the first key, and no declared or known key contradicts it.
+    verified: bool
+    keys: list[HostKeyData]
+    # The node's pillar entry with the first key filled in, as one line of YAML.
+    line: str

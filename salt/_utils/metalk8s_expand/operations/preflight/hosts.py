@@ -17,10 +17,10 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import duplicates, roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot
-from metalk8s_expand.operations.preflight import bgp_port, findings, ssh, trials
+from metalk8s_expand.operations.preflight import findings, ssh, trials
 from metalk8s_expand.operations.preflight.checks.context import CheckContext, ClusterFacts
 from metalk8s_expand.operations.preflight.checks.facts import FACTS_SCHEMA, HostFacts
-from metalk8s_expand.operations.preflight.checks.machines import has_kubelet
+from metalk8s_expand.operations.preflight.checks.identity import has_kubelet
 from metalk8s_expand.operations.preflight.cluster_facts import collect_cluster_facts
 from metalk8s_expand.operations.preflight.deployment_checks import run_deployment_checks
 from metalk8s_expand.operations.preflight.facts_request import (
@@ -29,7 +29,7 @@ from metalk8s_expand.operations.preflight.facts_request import (
     build_request,
 )
 from metalk8s_expand.operations.preflight.findings import PreflightResult
-from metalk8s_expand.operations.preflight.peer_ports import probe_peer_ports
+from metalk8s_expand.operations.preflight.peer_ports import probe_bgp_port, probe_peer_ports
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.console.names import format_names
@@ -53,7 +53,6 @@ ProgressCallback = Callable[[str, str, str], None]
 
 
 def announce_hosts(progress: ProgressCallback, nodes: Sequence[NodeSpec]) -> None:
-    """Tell the operator, in one line, which hosts are about to be checked."""
     if not nodes:
         return
     names = format_names([node.name for node in nodes])
@@ -69,7 +68,6 @@ def run_host_preflight(
     progress: ProgressCallback,
     snapshot: ClusterSnapshot | None = None,
 ) -> PreflightResult:
-    """Collect facts from the cluster and from these nodes' hosts, and run all checks."""
     started = clock.now()
     started_monotonic = clock.monotonic()
     announce_hosts(progress, nodes)
@@ -189,7 +187,7 @@ def gather_facts_and_check_hosts(
         skipped = settings.get_skipped_checks(target.name)
         bgp = copy = dnf = None
         if CheckName.BGP not in skipped:
-            bgp = bgp_port.probe(host, lambda each: _gather_facts(client, target, each, settings))
+            bgp = probe_bgp_port(host, lambda each: _gather_facts(client, target, each, settings))
         if CheckName.PACKAGES not in skipped:
             copy = trials.try_copy(client, target, host, settings.ssh_timeout)
         if CheckName.REPOSITORIES not in skipped:
@@ -235,12 +233,7 @@ def gather_facts_and_check_hosts(
 
 
 def _exclude_new_nodes(cluster_facts: ClusterFacts, nodes: Sequence[NodeSpec]) -> ClusterFacts:
-    """Return a copy of ``cluster_facts`` without ``nodes`` as API servers or etcd members.
-
-    New hosts are tested for connections to those servers. ``nodes`` are still being added: an
-    interrupted run may have created their Node objects, but they do not serve
-    clients yet.
-    """
+    """An interrupted run may have created the Nodes of ``nodes``, but they serve no client yet."""
     names = {node.name for node in nodes}
     addresses = {node.address for node in nodes}
     endpoints = tuple(
@@ -255,22 +248,14 @@ def _exclude_new_nodes(cluster_facts: ClusterFacts, nodes: Sequence[NodeSpec]) -
 
 
 def _read_source_overrides(cluster: ClusterContext) -> Mapping[str, HostReadOverrides]:
-    """Return overrides for what the facts script reads on each host, by node name.
-
-    They come from the master option ``metalk8s_expand:probe_sources``, which is meant for test
-    labs.
-    """
+    """Return what a test lab makes the facts script read instead, by node name."""
     return read_extension_options(cluster.opts).get("probe_sources") or {}
 
 
 def _gather_facts(
     client: SshClient, target: Target, request: FactsRequest, settings: Settings
 ) -> HostFacts:
-    """Run the facts script on a host over SSH, and return the facts that it prints.
-
-    Raises UnreachableError if stdout has no valid facts, or if it has other text as well, such as a
-    banner from the login shell.
-    """
+    """Raise UnreachableError if stdout has no valid facts, or has other text as well."""
     timeout = settings.ssh_timeout + settings.thresholds.probe_timeout_s
     result = client.run_script(target, host_facts, json.dumps(request), timeout)
     if result.response is None:
@@ -284,10 +269,7 @@ def _gather_facts(
 def _diagnose_script_failure(
     client: SshClient, target: Target, result: ScriptResult, timeout: float
 ) -> UnreachableError:
-    """Find out why the facts script printed no facts on a host, and return the error.
-
-    The diagnosis needs a second SSH call, which is why it is only made after a failure.
-    """
+    """This takes a second SSH call, so it is only done after a failure."""
     log.debug("node %s: the host returned no facts; diagnosing SSH", target.name)
     diagnosis = ssh.check_ssh(client, [target], timeout)[target.name]
     if isinstance(diagnosis, UnreachableError):

@@ -12,8 +12,9 @@ from metalk8s_expand.operations.preflight.findings import (
     FindingData,
     PreflightData,
     PreflightResult,
+    ReachableHostData,
+    ScannedHostData,
 )
-from metalk8s_expand.operations.preflight.results import ReachableHostData, ScannedHostData
 from metalk8s_expand.platform.console.error_text import list_problems, render_next_steps
 from metalk8s_expand.platform.console.formatting import format_count, format_seconds_range
 from metalk8s_expand.platform.console.grouping import (
@@ -48,7 +49,6 @@ VERIFIED = "Put each line below in the pillar, replacing the node's entry if it 
 
 
 def render_preflight(result: PreflightResult | PreflightData) -> list[Block]:
-    """Render a preflight result: summary, unreachable hosts, errors, warnings, unknown results."""
     if not isinstance(result, PreflightResult):
         result = _load_result(result)
     findings = result.findings
@@ -87,7 +87,6 @@ def _load_finding(data: FindingData) -> Finding:
 
 
 def _render_summary(result: PreflightResult) -> Block:
-    """Render a line such as "Preflight of 3 hosts: 2 errors, 1 warning"."""
     severities = [finding.severity for finding in result.findings]
     errors = severities.count(Severity.ERROR)
     warnings = severities.count(Severity.WARNING)
@@ -155,7 +154,6 @@ def render_unreachable(errors: Mapping[str, ExpandError]) -> list[Block]:
 
 
 def _render_findings(findings: Iterable[Finding], severity: Severity) -> list[Entry]:
-    """Render the failed checks of one severity, grouping hosts that have the same problem."""
 
     def get_node_and_cause(finding: Finding) -> tuple[str, str]:
         cause = (finding.check, finding.found, finding.wanted, finding.hint)

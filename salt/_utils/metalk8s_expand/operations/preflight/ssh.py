@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from metalk8s_expand.operations.preflight.results import ReachableHostData
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.sanitize import sanitize
@@ -19,6 +18,7 @@ from metalk8s_expand.platform.ssh.process import ProcessResult
 from metalk8s_expand.platform.ssh.target import Target
 
 if TYPE_CHECKING:
+    from metalk8s_expand.operations.preflight.findings import ReachableHostData
     from metalk8s_expand.platform.ssh.client import SshClient
 
 # The names under which salt-ssh looks for Python 3.
@@ -83,11 +83,7 @@ class _ScriptOutput:
 def check_ssh(
     client: SshClient, hosts: Sequence[Target], timeout: float, max_parallel: int = 32
 ) -> dict[str, ReachableHostData | ExpandError]:
-    """Test in parallel whether salt-ssh will work on each host: SSH login, Python and sudo.
-
-    Returns each host's details or its error, by node name. ``timeout`` applies to each host
-    separately.
-    """
+    """Test the login, Python and sudo of each host in parallel, with ``timeout`` for each."""
 
     def check_host(target: Target) -> ReachableHostData:
         marker = secrets.token_hex(8)
@@ -103,11 +99,7 @@ def check_ssh(
 
 
 def build_script(sudo: bool, marker: str) -> str:
-    """Return a one-line shell script that finds Python on a host and runs it, optionally with sudo.
-
-    The script prints ``marker`` at its start and with its results, so that its output can be told
-    apart from anything that the login shell prints.
-    """
+    """``marker`` tells the script's output apart from anything that the login shell prints."""
     run_python = RUN_PYTHON_WITH_SUDO if sudo else RUN_PYTHON
     statements = [
         f"echo {marker} begin",
@@ -120,7 +112,6 @@ def build_script(sudo: bool, marker: str) -> str:
 
 
 def build_noise_failure(target: Target, noise: str) -> SSHFailure:
-    """Return the failure for a login shell that prints ``noise``, such as a banner, on stdout."""
     return SSHFailure(
         "shell-noise", f"the login shell of {target.user} prints on stdout: {noise[:200]!r}"
     )
@@ -137,12 +128,8 @@ def _evaluate_result(target: Target, result: ProcessResult, marker: str) -> Reac
         )
         raise build_error(target, known_messages.explain_missing_command(detail, printed))
     # The most fundamental problem comes first.
-    failures = []
-    if python_failure := _find_python_failure(target, output):
-        failures.append(python_failure)
-    if sudo_failure := _find_sudo_failure(target, output):
-        failures.append(sudo_failure)
-    failures += _find_space_failures(output)
+    found = (_find_python_failure(target, output), _find_sudo_failure(target, output))
+    failures = [*filter(None, found), *_find_space_failures(output)]
     if output.noise:
         failures.append(build_noise_failure(target, output.noise))
     if failures:
@@ -159,7 +146,6 @@ def _evaluate_result(target: Target, result: ProcessResult, marker: str) -> Reac
 
 
 def _parse_output(result: ProcessResult, marker: str) -> _ScriptOutput | None:
-    """Parse the output of the shell script from ``build_script``. Return None if it did not run."""
     variables = " ".join(rf"\[(?P<{name}>.*?)\]" for name in ("p", "s", "u", "l", "c", "v"))
     pattern = (
         rf"(?P<before>.*){marker} begin\n(?P<between>.*){marker} end {variables}\n(?P<after>.*)"
@@ -213,7 +199,6 @@ def _find_space_failures(output: _ScriptOutput) -> list[SSHFailure]:
 
 
 def _describe_outdated_python(output: _ScriptOutput) -> str | None:
-    """Explain why the host's Python is too old for salt-ssh. Return None if it is recent enough."""
     unsupported = thin.find_unsupported_libraries(output.python_version)
     if not unsupported:
         return None

@@ -22,11 +22,7 @@ MAX_PICKUP_DELAY_S = 600.0
 
 
 def find_queue_problems(opts: Mapping[str, Any], kube: Kube, now: float) -> list[Problem]:
-    """Return a message for each sign that the master does not handle events that request a node.
-
-    Either the reactor SLS file that the master is configured with is missing, or a queued request
-    has waited ten minutes without any attempt.
-    """
+    """Return each sign that the master does not handle events that request a node."""
     problems: list[Text] = []
     for path, saltenv in sorted(_find_reactor_files(opts)):
         try:
@@ -92,7 +88,4 @@ def _list_reactor_locations(opts: Mapping[str, Any]) -> Iterator[str]:
         if not isinstance(entry, Mapping):
             continue
         for locations in entry.values():
-            if isinstance(locations, list):
-                yield from map(str, locations)
-            else:
-                yield str(locations)
+            yield from map(str, locations if isinstance(locations, list) else [locations])

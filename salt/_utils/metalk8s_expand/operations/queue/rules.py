@@ -76,21 +76,14 @@ class Request:
         return self.last + backoff_s
 
     def is_due(self, now: float) -> bool:
-        """Return whether to attempt the request now: it is new, or its retry delay has passed.
-
-        A request that has used all its attempts is never due.
-        """
+        """Return whether the request is new, or its retry delay has passed."""
         if self.is_parked:
             return False
         was_clock_set_back = now < self.last
         return self.attempts == 0 or now >= self.due_at or was_clock_set_back
 
     def start_attempt(self, now: float) -> Request:
-        """Return a copy that counts one more attempt, and marks that attempt as in progress.
-
-        The copy is stored before the node is deployed, so that an attempt also counts if the
-        process crashes.
-        """
+        """The copy is stored before the node is deployed, so that a crash counts as an attempt."""
         return replace(self, attempts=self.attempts + 1, last=now, error=ATTEMPT_IN_PROGRESS)
 
     def cancel_attempt(self, previous_start: float) -> Request:
@@ -99,10 +92,6 @@ class Request:
 
     def with_error(self, error: str) -> Request:
         return replace(self, error=_shorten_error(error))
-
-    def reset(self) -> Request:
-        """Return a copy of this request with its attempts to add the node forgotten."""
-        return Request(self.node, self.since)
 
     def as_dict(self) -> RequestData:
         return {
@@ -116,7 +105,6 @@ class Request:
 
 
 def parse_node_name(value: object) -> str:
-    """Validate the node name in an event. Raises SettingsError if it is invalid."""
     try:
         # This also rejects numbers: Salt reads 0012 as 12, which could name a different node.
         return scalars.node_name(value)
@@ -140,13 +128,10 @@ def build_rejection(value: object, reason: str) -> SettingsError:
 def add_request(
     requests: Mapping[str, Request], node: str, now: float, retry: bool = False
 ) -> dict[str, Request]:
-    """Return the requests, including one for this node.
-
-    An existing request is left as it is, unless ``retry`` resets its attempts.
-    """
+    """Leave an existing request as it is, unless ``retry`` resets its attempts."""
     request = requests.get(node) or Request(node, now)
     if retry:
-        request = request.reset()
+        request = Request(node, request.since)
     return {**requests, node: request}
 
 
@@ -182,7 +167,6 @@ def serialize_requests(requests: Mapping[str, Request]) -> dict[str, str]:
 
 
 def format_requests(requests: Iterable[RequestData]) -> MessageList:
-    """Return a titled list with one line per queued request: its node, attempts and last error."""
     messages = [
         label_with_node("request-queued", request["node"], _describe_status(request))
         for request in requests
@@ -200,6 +184,5 @@ def _describe_status(request: RequestData) -> Text:
 
 
 def _shorten_error(error: str) -> str:
-    """Reduce an error message to one short line of ASCII."""
     one_line = " ".join(error.split())
     return one_line.encode("ascii", "replace").decode()[:MAX_ERROR_LENGTH]

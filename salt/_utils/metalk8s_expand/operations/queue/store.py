@@ -49,7 +49,6 @@ def read_requests(kube: Kube) -> dict[str, Request]:
 
 
 def list_requests(kube: Kube) -> list[RequestData]:
-    """Return all queued requests in their JSON form, oldest first."""
     return [request.as_dict() for request in read_requests(kube).values()]
 
 
@@ -92,10 +91,7 @@ def store_request(kube: Kube, node: str, retry: bool = False, *, clock: Clock) -
 def submit_request(
     kube: Kube, load_settings: Callable[[], Settings], node: object, retry: bool, clock: Clock
 ) -> SubmissionData:
-    """Validate a node name from a Salt event, and queue a request to add that node.
-
-    Raises SettingsError if the name is invalid, or is neither queued nor declared in the pillar.
-    """
+    """Raise SettingsError if the name from an event is neither queued nor declared."""
     name = parse_node_name(node)
     # Check the queue first, so that duplicate events do not each render the pillar.
     if name not in read_requests(kube) and name not in load_settings().nodes:

@@ -14,7 +14,7 @@ from typing import Any, TypedDict
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.workloads.losses import describe_losses
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan, SelectPlan
-from metalk8s_expand.operations.queue.rules import Request, RequestData
+from metalk8s_expand.operations.queue.rules import Request, RequestData, format_requests
 from metalk8s_expand.operations.queue.skips import DEPLOYED_CODE, find_skips
 from metalk8s_expand.operations.queue.store import (
     Requests,
@@ -24,12 +24,15 @@ from metalk8s_expand.operations.queue.store import (
     read_requests,
 )
 from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.console.grouping import build_message_block, render_warnings
+from metalk8s_expand.platform.console.text import Block, build_text_block
 from metalk8s_expand.platform.errors import ExpandError, LockedError
 from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.kubernetes.client import Kube, LeaseClient
 from metalk8s_expand.platform.problems import Problem, ProblemData, serialize_details
 from metalk8s_expand.runs.locking import rules
 from metalk8s_expand.runs.locking.holder import is_alive
+from metalk8s_expand.runs.reports.render import render_report
 from metalk8s_expand.runs.reports.schema import add_note
 
 log = logging.getLogger(__name__)
@@ -81,7 +84,7 @@ class QueueWorker:
     clock: Clock
     # The nodes for which this pass has recorded the start of an attempt.
     _attempted: list[str] = field(default_factory=list, init=False)
-    _skipped: dict[str, Problem] = field(default_factory=dict, init=False)
+    skipped: dict[str, Problem] = field(default_factory=dict, init=False)
 
     def process(self) -> WorkerResult:
         """Add all queued nodes that are new or ready to be retried, in a single expansion.
@@ -99,7 +102,7 @@ class QueueWorker:
         log.debug("%d of %d queued requests are due", len(due), len(requests))
         try:
             self._skip(settings, list(requests))
-            due = [name for name in due if name not in self._skipped]
+            due = [name for name in due if name not in self.skipped]
             if not due:
                 return self._build_result()
             return self._expand_nodes(settings, due, requests)
@@ -113,7 +116,6 @@ class QueueWorker:
             raise
 
     def _drop_undeclared(self, requests: Requests, settings: Settings) -> dict[str, Request]:
-        """Remove the requests for nodes that the pillar no longer lists, and return the others."""
         undeclared = [name for name in requests if name not in settings.nodes]
         if undeclared:
             log.warning(
@@ -126,7 +128,7 @@ class QueueWorker:
     def _skip(self, settings: Settings, names: Sequence[str]) -> None:
         skips = find_skips(self.kube, settings, names)
         self._remove(list(skips))
-        self._skipped |= skips
+        self.skipped |= skips
 
     def _expand_nodes(
         self, settings: Settings, names: Sequence[str], requests_before: Requests
@@ -136,7 +138,7 @@ class QueueWorker:
         def select_nodes(plan: Plan) -> Plan:
             # Another run may have added or removed a node before this one took the lock.
             self._skip(settings, names)
-            plan = self._record_attempts_and_select_nodes(plan.without(self._skipped))
+            plan = self._record_attempts_and_select_nodes(plan.without(self.skipped))
             omitted = set(names).difference(plan.unchanged, self._attempted)
             warnings = tuple(each for each in plan.warnings if each.node not in omitted)
             return _put_failed_last(replace(plan, warnings=warnings), requests_before)
@@ -242,11 +244,11 @@ class QueueWorker:
         locked: str | None = None,
         queue: list[RequestData] | None = None,
     ) -> WorkerResult:
-        deployed = [name for name, why in self._skipped.items() if why.code == DEPLOYED_CODE]
+        deployed = [name for name, why in self.skipped.items() if why.code == DEPLOYED_CODE]
         return {
             "report": report,
             "done": [] if report else sorted(deployed),
-            "skipped": serialize_details(self._skipped.values()),
+            "skipped": serialize_details(self.skipped.values()),
             "locked": locked,
             "queue": list_requests(self.kube) if queue is None else queue,
             "retcode": int(report.get("retcode", 0)) if report else 0,
@@ -268,3 +270,15 @@ def _was_held_back(node: Mapping[str, Any]) -> bool:
         return node["error"]["code"] in HELD_BACK_CODES
     # A host that fails its checks is skipped too.
     return bool(node["skipped"]) and all(step["ok"] for step in node["steps"])
+
+
+def render_requests(result: WorkerResult, skipped: Collection[Problem] = ()) -> list[Block]:
+    blocks = render_report(result["report"]) if result["report"] else []
+    blocks += render_warnings(list(skipped))
+    if result["locked"]:
+        message = f"Another run is active, so the requests stay queued: {result['locked']}"
+        blocks.append(build_text_block(message))
+    if result["queue"]:
+        names = [request["node"] for request in result["queue"]]
+        blocks.append(build_message_block(format_requests(result["queue"]), "requests", names))
+    return blocks or [build_text_block("No request is pending.")]

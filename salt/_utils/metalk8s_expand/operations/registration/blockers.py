@@ -26,14 +26,11 @@ def find_blocker(
     known_blocker: Problem | None = None,
     changing_roles: Collection[str] = (),
 ) -> Problem | None:
-    """Return why an existing Node must not be changed to match its pillar entry, or None if it may.
+    """Return why an existing Node must not be changed to match its pillar entry, or None.
 
-    The bootstrap node and terminating Nodes are never changed. Neither is a deployed node whose
-    version or roles would change. Nor is one that is Ready at an address other than the one in the
-    pillar, because its name then belongs to a different host. For that last case, the caller can
-    pass a more specific message as ``known_blocker``, which is returned instead of the generic one.
-
-    ``changing_roles`` may differ, because the caller also installs or removes their components.
+    If a Node is Ready at another address, its name belongs to a different host. ``known_blocker``
+    replaces the general message for that case. ``changing_roles`` may differ, because the caller
+    also installs or removes their components.
     """
     if roles.BOOTSTRAP in roles.parse_roles(get_labels(node_obj)):
         return to_problem(f"{node.name} is the bootstrap node: remove it from the declaration")
@@ -51,10 +48,6 @@ def find_blocker(
 def _explain_address_change(
     node: NodeSpec, node_obj: NodeObject, known_blocker: Problem | None
 ) -> Problem | None:
-    """Return why a deployed Node's address conflicts with its pillar entry, or None.
-
-    ``known_blocker``, if given, replaces the message about a conflicting address.
-    """
     internal_ips = list_internal_ips(node_obj)
     has_moved = (
         bool(internal_ips and node.address) and canonicalize(node.address) not in internal_ips

@@ -113,13 +113,7 @@ def describe_nodes(
     defaults: NodeDefaults,
     cluster_version: str = "",
 ) -> GeneratedPillar:
-    """Generate pillar data that declares these Nodes exactly as they are.
-
-    ``owned`` has, by Node name, the labels and taints that this project is recorded to have set.
-    ``defaults`` provides the profiles and the SSH key directory that the entries may use. Nodes at
-    ``cluster_version`` get no ``version`` key. A Node that the pillar cannot express is listed in
-    the result's ``undescribed``, with the reason.
-    """
+    """Declare these Nodes exactly as they are. Those at ``cluster_version`` get no version."""
     entries: dict[str, EntryData] = {}
     undescribed: dict[str, Hint] = {}
     left_out: dict[str, tuple[str, ...]] = {}
@@ -148,11 +142,7 @@ def describe_nodes(
 
 
 def select_names(selection: Selection, names: Collection[str]) -> list[str]:
-    """Return the Node names that match the names and globs that the operator has selected.
-
-    An empty selection matches all ``names``. Raises SettingsError that lists each name and glob
-    that matches no Node.
-    """
+    """Return the matching Node names. Raise SettingsError for each pattern that matches none."""
     patterns = selection.nodes or ()
     unknown = [name for name in patterns if not is_glob(name) and name not in names]
     problems = [
@@ -173,15 +163,16 @@ def select_names(selection: Selection, names: Collection[str]) -> list[str]:
 def _build_entry(
     name: str, node_obj: NodeObject, owned: OwnedFields, defaults: NodeDefaults
 ) -> tuple[EntryData, tuple[str, ...]]:
-    """Return a Node's pillar entry, and the labels and taints that are left out.
-
-    The entry still includes values that equal the defaults. Raises _NotDescribableError if the
-    Node's roles, version, address or SSH annotations are missing or invalid.
-    """
+    """Return a Node's entry, still with its default values, and what is left out of it."""
     labels = get_labels(node_obj)
     node_roles = roles.parse_roles(labels)
-    if problem := _find_role_problem(node_roles):
-        raise _NotDescribableError(problem)
+    if roles.BOOTSTRAP in node_roles:
+        raise _NotDescribableError(
+            "it is the bootstrap node, which exists already and is not declared"
+        )
+    if not node_roles:
+        known = ", ".join(roles.format_label_keys(roles.DECLARABLE))
+        raise _NotDescribableError(f"it has no role: it has none of the labels {known}")
     version = str(labels.get(manifest.VERSION_LABEL) or "")
     if not version:
         raise _NotDescribableError(
@@ -212,16 +203,6 @@ def _build_entry(
     return entry, undeclarable_labels + undeclarable_taints
 
 
-def _find_role_problem(node_roles: tuple[str, ...]) -> str | None:
-    """Return why a node with these roles cannot be declared in the pillar, or None if it can."""
-    if roles.BOOTSTRAP in node_roles:
-        return "it is the bootstrap node, which exists already and is not declared"
-    if not node_roles:
-        known = ", ".join(roles.format_label_keys(roles.DECLARABLE))
-        return f"it has no role: it has none of the labels {known}"
-    return None
-
-
 def _find_address(node_obj: NodeObject, ssh: SshSpec) -> str:
     """Return the address that the kubelet reports, or else the SSH host."""
     reported = get_internal_ip(node_obj)
@@ -239,12 +220,7 @@ def _find_address(node_obj: NodeObject, ssh: SshSpec) -> str:
 def _split_labels(
     node_obj: NodeObject, owned: OwnedFields
 ) -> tuple[dict[str, str], tuple[str, ...]]:
-    """Return the Node labels to put in its pillar entry, and those that are left out.
-
-    The latter are the labels of unknown roles and those that an agent may maintain, each as
-    "label KEY". Reserved labels, routine labels and those of known roles are in neither result.
-    A custom label is always included if this project has set it.
-    """
+    """Return the labels to declare, and those of agents and unknown roles, which are left out."""
     agent_labels = _find_agent_labels(node_obj)
     custom = {}
     undeclarable = []
@@ -265,13 +241,10 @@ def _split_labels(
 def _split_taints(
     node_obj: NodeObject, owned: OwnedFields, profiles: Mapping[str, Profile]
 ) -> tuple[list[Taint], tuple[str, ...]]:
-    """Return the Node taints to put in its pillar entry, and those that are left out.
+    """Return the taints to declare, and those that are left out.
 
-    The latter are the taints of the bootstrap role and other clients' NoExecute taints, each as
-    "taint KEY:EFFECT". If one of those were temporary, restoring it would evict the node's Pods.
-    If an agent has changed the list last, any custom taint may be its own, and is left out too.
-    Taints that controllers manage are in neither result. A taint is always included if this
-    project has set it, or if a profile has it.
+    If another client's NoExecute taint were temporary, restoring it would evict the node's Pods. If
+    an agent has changed the list last, any custom taint may be its own.
     """
     is_agents_list = _has_agent_written_taints(node_obj)
     in_profiles = {taint for profile in profiles.values() for taint in profile.taints}
@@ -300,11 +273,7 @@ def _find_profile(
     labels: Mapping[str, str],
     profiles: Mapping[str, Profile],
 ) -> Profile | None:
-    """Return the profile that best fits a Node, or None.
-
-    The profile must have exactly these roles and taints, and a subset of ``labels``. If several do,
-    the one with the most labels is chosen.
-    """
+    """Return the profile with exactly these roles and taints, and the most of these labels."""
     matching = [
         profile
         for profile in profiles.values()
@@ -316,10 +285,6 @@ def _find_profile(
 
 
 def _describe_roles(node_roles: Iterable[str], taints: Collection[Taint]) -> EntryData:
-    """Return the ``roles`` and ``taints`` keys of a pillar entry.
-
-    The standard taint of a role is abbreviated to the role's name, such as "infra".
-    """
     role_by_taint = {Taint(roles.format_label_key(role)): role for role in roles.DECLARABLE}
     entry: EntryData = {"roles": list(node_roles)}
     if taints:
@@ -397,7 +362,6 @@ def _build_declaration(
 def _describe_custom_profiles(
     entries: Iterable[EntryData], profiles: Mapping[str, Profile]
 ) -> dict[str, EntryData]:
-    """Return the pillar's ``profiles`` section for the custom profiles that the entries use."""
     used = {entry.get("profile") for entry in entries}
     definitions = {}
     for name, profile in profiles.items():
@@ -411,7 +375,6 @@ def _describe_custom_profiles(
 def _omit_defaults(
     entry: EntryData, default_ssh: Mapping[str, object], default_version: str | None
 ) -> EntryData:
-    """Return a copy of a node's pillar entry without the values that it would inherit anyway."""
     short = entry.copy()
     if entry["version"] == default_version:
         del short["version"]

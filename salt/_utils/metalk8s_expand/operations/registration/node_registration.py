@@ -164,7 +164,6 @@ def register(
 def _find_patch_blocker(
     node: NodeSpec, node_obj: NodeObject, changes: FieldChanges, added_roles: Collection[str]
 ) -> Problem | None:
-    """Return why the Node's roles or version must not be changed, or None."""
     current_roles = roles.parse_roles(get_labels(node_obj))
     blocker = None
     if changes and set(current_roles) != set(node.roles):
@@ -230,10 +229,8 @@ def cordon(kube: Kube, name: str) -> None:
 def uncordon(kube: Kube, name: str, test: bool = False, declared: NodeSpec | None = None) -> bool:
     """Uncordon a Node if this project cordoned it, and return whether that was the case.
 
-    The annotation that marks our cordon and the exclude-disruption label, both set when the Node
-    was created, are removed even if another client has already uncordoned the Node. With ``test``,
-    nothing is written. Raises ConflictError if the Node is terminating; ``declared``, the node's
-    pillar entry, makes that error's hint more specific.
+    Our mark and the exclude-disruption label are removed even if another client has uncordoned the
+    Node. ``declared`` makes the hint for a terminating Node more specific.
     """
 
     def attempt() -> bool:

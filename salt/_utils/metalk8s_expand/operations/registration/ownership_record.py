@@ -78,10 +78,7 @@ def build_interim_record(
 
 
 def is_outdated(node: NodeSpec, observed: NodeObject, recorded: OwnedFields) -> bool:
-    """Return whether a Node's ownership record needs rewriting.
-
-    It does if it lists one that the pillar no longer declares, or if its UID is not the Node's.
-    """
+    """Return whether a record lists something that is no longer declared, or has another UID."""
     if recorded == NOTHING_OWNED:
         return False
     declared_taints = {(taint.key, taint.effect) for taint in node.taints}
@@ -90,15 +87,11 @@ def is_outdated(node: NodeSpec, observed: NodeObject, recorded: OwnedFields) -> 
 
 
 def bind_to_uid(owned: OwnedFields, observed: NodeObject) -> OwnedFields:
-    """Return a copy of the record of our labels and taints, with the UID of the Node ``observed``.
-
-    The UID ties the record to this Node, and is not known until the Node has been created.
-    """
+    """Tie a record to a Node, whose UID is not known until it has been created."""
     return _build_record(owned.labels, owned.taints, get_uid(observed))
 
 
 def serialize(owned: OwnedFields) -> str:
-    """Return a Node's ownership record as one line of JSON."""
     if owned == NOTHING_OWNED:
         return EMPTY_RECORD
     taints = sorted(f"{key}:{effect}" for key, effect in owned.taints)
@@ -107,11 +100,7 @@ def serialize(owned: OwnedFields) -> str:
 
 
 def parse(name: str, line: str, shared: bool = False) -> OwnedFields:
-    """Parse the line of JSON that lists the labels and taints we set on the Node ``name``.
-
-    Raises SettingsError if it is corrupt. Set ``shared`` if the line comes from the legacy
-    ConfigMap that held the records of all Nodes, so that the error names the right ConfigMap.
-    """
+    """Raise SettingsError if it is corrupt. ``shared`` lines are from the legacy ConfigMap."""
     try:
         fields = json.loads(line)
         taints = [_parse_taint_identity(taint) for taint in fields.get("taints", [])]
@@ -134,10 +123,7 @@ def parse(name: str, line: str, shared: bool = False) -> OwnedFields:
 
 
 def _build_record(labels: Iterable[str], taints: Iterable[TaintIdentity], uid: str) -> OwnedFields:
-    """Return the record that this project has set these labels and taints on the Node ``uid``.
-
-    If there are neither labels nor taints, the result is ``NOTHING_OWNED``, which has no UID.
-    """
+    """An empty record is ``NOTHING_OWNED``, which has no UID."""
     record = OwnedFields(frozenset(labels), frozenset(taints), uid)
     return record if record.labels or record.taints else NOTHING_OWNED
 

@@ -65,8 +65,24 @@ class StoredRecord:
                 raise
 
     def replace(self, new: OwnedFields) -> None:
-        _write_record(self._kube, self._name, self.owned, new)
+        """Raise ConflictError if the stored record has changed, or others keep writing it."""
+        if new == self.owned:
+            return
+        kube, name = self._kube, self._name
+
+        def replace_if_unchanged() -> bool:
+            config_map = _read_config_maps(kube, [name]).get(name)
+            if _parse_config_map(name, config_map) != self.owned:
+                return False
+            _write_config_map(kube, name, ownership_record.serialize(new), config_map)
+            return True
+
+        limit = AttemptLimit(MAX_WRITE_ATTEMPTS, lambda _: _build_contention_error(name))
+        if not retry_on_conflict(replace_if_unchanged, limit):
+            message = "the record of this Node changed during the registration"
+            raise ConflictError(message, code="ownership-record-changed", node=name)
         self.owned = new
+        log.debug("Node %s: updated the ownership record", name)
 
 
 def load_records(
@@ -106,28 +122,6 @@ def read_records(
     return records, errors
 
 
-def _write_record(kube: Kube, name: str, old: OwnedFields, new: OwnedFields) -> None:
-    """Raise ConflictError if the stored record is not ``old``, or others keep writing it."""
-    if old == new:
-        return
-
-    def replace_if_unchanged() -> bool:
-        config_map = _read_config_maps(kube, [name]).get(name)
-        if _parse_config_map(name, config_map) != old:
-            return False
-        _write_config_map(kube, name, ownership_record.serialize(new), config_map)
-        return True
-
-    limit = AttemptLimit(MAX_WRITE_ATTEMPTS, lambda _: _build_contention_error(name))
-    if not retry_on_conflict(replace_if_unchanged, limit):
-        raise ConflictError(
-            "the record of this Node changed during the registration",
-            code="ownership-record-changed",
-            node=name,
-        )
-    log.debug("Node %s: updated the ownership record", name)
-
-
 def _build_contention_error(name: str) -> ConflictError:
     return ConflictError(
         f"ConfigMap {NAMESPACE}/{name} could not be changed in {MAX_WRITE_ATTEMPTS} attempts",
@@ -140,20 +134,13 @@ def _build_contention_error(name: str) -> ConflictError:
 
 
 def delete_record(kube: Kube, name: str) -> None:
-    """Delete the ownership record of a Node being removed.
-
-    Any records in the legacy shared ConfigMap are migrated first, so that no copy remains there.
-    """
+    """Migrate first, so that no copy of the record remains in the legacy ConfigMap."""
     _migrate_legacy_records(kube, kube.config_map(*LEGACY_CONFIG_MAP))
     kube.delete_config_map(NAMESPACE, name)
 
 
 def _migrate_legacy_records(kube: Kube, shared: JsonObject | None) -> None:
-    """Split the legacy ConfigMap ``shared`` into one ConfigMap per Node, then empty it.
-
-    Per-Node ConfigMaps that already exist are left unchanged. Does nothing if ``shared`` is None or
-    empty.
-    """
+    """Create the missing per-Node ConfigMaps from ``shared``, then empty it."""
     lines = _get_data(shared)
     if shared is None or not lines:
         return
@@ -180,10 +167,7 @@ def _migrate_legacy_records(kube: Kube, shared: JsonObject | None) -> None:
 
 
 def _read_config_maps(kube: Kube, names: Collection[str] | None) -> dict[str, JsonObject]:
-    """Return the ConfigMaps of the ownership records, by Node name.
-
-    If ``names`` has exactly one name, only that ConfigMap is fetched. Otherwise all are returned.
-    """
+    """Fetch only one ConfigMap if there is one name, and otherwise all."""
     if names is None or len(names) != 1:
         config_maps = explain_forbidden(_READ_PURPOSE, lambda: kube.config_maps(NAMESPACE))
         return {

@@ -96,11 +96,7 @@ DEPLOYMENT_DROP_INS = ("09-standalone.conf", "10-metalk8s.conf", "50-metalk8s.co
 
 
 def build_log_entry(name, source, lines=(), truncated=False, problem=None):
-    """Return the JSON object that describes one log in the output; see ``LogPart`` for its keys.
-
-    ``source`` is the file or command that the lines came from, and ``problem`` says why there are
-    none. ``LogPart`` is defined in ``status/node_logs.py``.
-    """
+    """Return a ``LogPart``; see ``status/node_logs.py``."""
     return {
         "part": name,
         "source": source,
@@ -147,12 +143,10 @@ def resolve_path(request, path):
 
 
 def read_minion_log(request):
-    """Read the Salt minion's log file."""
     return [read_log_file("minion", resolve_path(request, MINION_LOG))]
 
 
 def read_journal(unit, request):
-    """Return the end of a systemd unit's journal, as a list with one ``build_log_entry`` entry."""
     command = ["journalctl", "--unit", unit, "--no-pager", "--output", "short-iso"]
     command += ["--lines", str(MAX_READ_LINES)]
     source = "journalctl --unit " + unit
@@ -260,11 +254,7 @@ def diagnose_unit(unit, timeout_s):
 
 
 def query_unit(unit, timeout_s):
-    """Run ``systemctl show`` for a unit, and return its properties and its failed commands.
-
-    The properties are a dictionary, and each failed command (such as ExecStart) is one line of
-    text. Both are empty if systemctl cannot be run.
-    """
+    """Return a unit's properties and a line for each failed command, if systemctl can be run."""
     command = ["systemctl", "show", unit, "--no-pager"]
     command += ["--property", ",".join(STATE_PROPERTIES + COMMAND_PROPERTIES)]
     try:
@@ -294,11 +284,7 @@ def query_unit(unit, timeout_s):
 
 
 def is_starting(properties):
-    """Return whether a systemd unit is starting, or has restarted too recently to be judged.
-
-    ``properties`` is the output of ``systemctl show`` for the unit, as a dictionary. A unit in a
-    crash loop looks healthy for a moment after each restart.
-    """
+    """A unit in a crash loop looks healthy for a moment after each restart."""
     active_state = properties.get("ActiveState")
     if active_state != "active":
         return active_state == "activating" and properties.get("SubState") != "auto-restart"
@@ -308,7 +294,6 @@ def is_starting(properties):
 
 
 def summarize_unit(unit, properties):
-    """Describe a stopped unit in one line, given its ``properties`` from ``systemctl show``."""
     text = "{} is not running: {ActiveState} ({SubState})".format(unit, **properties)
     if properties.get("Result") != "success":
         text += ", result: " + properties.get("Result", "unknown")
@@ -318,11 +303,7 @@ def summarize_unit(unit, properties):
 
 
 def list_local_drop_ins(properties):
-    """Return the paths of the drop-in files that an administrator has added to a systemd unit.
-
-    ``properties`` is the output of ``systemctl show`` for the unit, as a dictionary. Drop-ins that
-    the OS ships or that deploying a node writes are omitted.
-    """
+    """Return the drop-ins that an administrator has added."""
     return [
         path
         for path in properties.get("DropInPaths", "").split()
@@ -335,11 +316,7 @@ def list_local_drop_ins(properties):
 
 
 def shorten_log_entry(part, request, only_warnings):
-    """Collapse a log's repeated lines and trim it to the request's limits, modifying ``part``.
-
-    ``part`` is a result of ``build_log_entry``. With ``only_warnings``, informational and debug
-    records are dropped too.
-    """
+    """Collapse a log's repeated lines and trim it to the request's limits, in place."""
     lines = part["lines"]
     if any(PRIVATE_KEY_MARKER in line for line in lines):
         # The Salt master needs every line of a private key in order to redact it.
@@ -437,11 +414,7 @@ def find_cycles(keys):
 
 
 def read_concurrently(request):
-    """Read the node's logs and check their systemd units in parallel, within the time limit.
-
-    Return a list of (log name, list of ``build_log_entry`` entries) pairs, and the results of
-    ``diagnose_unit`` by log name. The time limit is ``request["seconds"]``.
-    """
+    """Return (log name, entries) pairs, and the results of ``diagnose_unit`` by log name."""
     readers = [
         ("minion", lambda: read_minion_log(request)),
         ("kubelet", lambda: read_journal("kubelet", request)),

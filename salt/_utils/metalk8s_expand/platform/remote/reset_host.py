@@ -337,7 +337,6 @@ class Host:
         return self.root + path
 
     def strip_root(self, path):
-        """Remove the ``self.root`` prefix that ``add_root`` has added to a path."""
         return path[len(self.root) :]
 
     def read(self, path):
@@ -432,7 +431,6 @@ class Host:
         return [unescape_mount_path(row.split()[4]) for row in rows]
 
     def list_pids(self):
-        """Return the IDs of all processes."""
         return [int(name) for name in os.listdir(self.add_root("/proc")) if name.isdigit()]
 
     def find_processes(self, matches):
@@ -510,7 +508,6 @@ def format_count(count, singular, plural=""):
 
 
 def truncate_output(output):
-    """Return the end of a program's output, for an error message."""
     return output[-MAX_OUTPUT_LENGTH:]
 
 
@@ -806,7 +803,6 @@ def is_running_or_enabled(host, unit):
 
 
 def is_listening(host, port):
-    """Return whether a process listens on a TCP port at any address."""
     sockets = host.read("/proc/net/tcp") + "\n" + host.read("/proc/net/tcp6")
     for row in sockets.splitlines():
         fields = row.split()

@@ -12,10 +12,9 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan, SelectPlan
 from metalk8s_expand.operations.expansion.step_table import EXPANSION_STEPS
-from metalk8s_expand.operations.queue.render import render_requests
 from metalk8s_expand.operations.queue.rules import ATTEMPT_IN_PROGRESS, MAX_ATTEMPTS
 from metalk8s_expand.operations.queue.store import list_requests, read_requests, submit_request
-from metalk8s_expand.operations.queue.worker import QueueWorker
+from metalk8s_expand.operations.queue.worker import QueueWorker, render_requests
 from metalk8s_expand.platform.console.text import render_text
 from metalk8s_expand.platform.errors import (
     ExpandError,

@@ -2,7 +2,7 @@
 
 Each check is a function of facts that were gathered beforehand, and does no I/O. Start at
 ``context``, which defines its input and its result. The checks are grouped in modules by subject,
-and enter ``registry`` through a decorator. docs/dev/extend.md explains how to add one.
+and register through a decorator. docs/dev/extend.md explains how to add one.
 """
 
 # Importing a module registers its checks.
@@ -11,10 +11,8 @@ from metalk8s_expand.operations.preflight.checks import (  # noqa: F401
     firewall,
     identity,
     leftovers,
-    links,
     network,
     resources,
     software,
-    sysctls,
     system,
 )

@@ -20,9 +20,9 @@ from metalk8s_expand.operations.preflight.checks.context import (
     CheckFailure,
     Severity,
     UnknownFactError,
+    check,
     require_fact,
 )
-from metalk8s_expand.operations.preflight.checks.registry import check
 from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.parsing.addresses import format_url, join_host_port
 
@@ -104,11 +104,9 @@ def _adapt_hint(host: CheckContext, check_name: CheckName, hint: str) -> str:
 
 
 def _list_failed_connections(host: CheckContext, check_name: CheckName) -> tuple[list[str], int]:
-    """Return a message for each endpoint that the host cannot reach, and the endpoint count.
+    """Return a message for each of a check's endpoints that failed, and how many it has.
 
-    Only the endpoints that the check ``check_name`` tests are considered, such as the API servers
-    for ``api``. Raises UnknownFactError if there are none, or if no connection failed but some were
-    not tested. A hostname that does not resolve counts as not tested; the ``dns`` check reports it.
+    A hostname that does not resolve counts as not tested, because the ``dns`` check reports it.
     """
     endpoints = [
         endpoint
@@ -233,7 +231,6 @@ def _suggest_member_repair(names: Sequence[str]) -> Hint:
 
 
 def _require_members(host: CheckContext) -> dict[str, str]:
-    """Return the other etcd members' addresses by name. Raise UnknownFactError if none is known."""
     members = dict(host.cluster.etcd_peers)
     members.pop(host.name, None)
     if not members:
@@ -260,10 +257,7 @@ def _list_attempts_from_new_nodes(host: CheckContext, ports: Sequence[int]) -> I
 
 
 def _list_failed_attempts(attempts: Sequence[_Attempt]) -> list[str]:
-    """Return a message for each failed connection attempt.
-
-    If none failed but some have no known result, raise UnknownFactError.
-    """
+    """Raise UnknownFactError if none has failed, but some have no known result."""
     failures = [f"{attempt.description}: {attempt.error}" for attempt in attempts if attempt.error]
     unknown = [attempt.description for attempt in attempts if attempt.error is None]
     if unknown and not failures:

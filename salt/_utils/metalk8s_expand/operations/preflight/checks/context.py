@@ -8,7 +8,7 @@ clocks of all new hosts and existing Nodes.
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -30,7 +30,7 @@ from metalk8s_expand.operations.preflight.checks.facts import (
     InterfaceFacts,
 )
 from metalk8s_expand.platform.enums import StrEnum
-from metalk8s_expand.platform.hints import Text
+from metalk8s_expand.platform.hints import Command, Hint, Text
 
 T = TypeVar("T")
 
@@ -119,7 +119,7 @@ class CheckFailure:
 class UnknownFactError(Exception):
     """A check lacks a fact that it needs, so it neither passes nor fails.
 
-    ``remedy`` tells the operator how to verify the requirement manually. ``explained_by`` names
+    ``hint`` tells the operator how to verify the requirement manually. ``explained_by`` names
     other checks that may report why the fact is missing; if one does, this result is not shown.
     """
 
@@ -130,6 +130,10 @@ class UnknownFactError(Exception):
         self.message = message
         self.hint = hint
         self.explained_by = explained_by
+
+
+def suggest_as_root(command: str) -> Hint:
+    return Hint("run as root on the host: ", Command(command))
 
 
 def require_fact(value: T | None, name: str) -> T:
@@ -174,11 +178,7 @@ class ExistingNode:
 
     @property
     def status(self) -> ConflictingNode:
-        """The Node's state: whether it is Ready, declared in the pillar or being deleted.
-
-        The state decides whether a new host may take over the Node's address. A Node whose state is
-        unknown is treated as Ready.
-        """
+        """The state decides whether a host may take over the address. Unknown counts as Ready."""
         return self.state or ConflictingNode(self.name)
 
 
@@ -280,7 +280,6 @@ class ClusterFacts:
         return self.profiles.get(node.version, DEFAULT_PROFILE)
 
     def select_endpoints(self, check: CheckName) -> list[Endpoint]:
-        """Return the endpoints tested by a preflight check, such as API servers for ``api``."""
         return [endpoint for endpoint in self.endpoints if endpoint.check == check]
 
 
@@ -301,7 +300,6 @@ class MachineIndex:
     nodes_by_address: Mapping[str, Sequence[ExistingNode]] = field(default_factory=dict)
 
     def find_names(self, kind: IdentifierKind, values: Iterable[str]) -> set[str]:
-        """Return the names of the hosts and Nodes that have any of these identifiers."""
         names: set[str] = set()
         for value in values:
             names.update(self.names_by_identifier.get((kind, value.lower()), ()))
@@ -444,8 +442,12 @@ class CheckContext:
         return float(require_fact(self.facts.get("time"), "time")) - self.now
 
     def require_interfaces(self) -> dict[str, InterfaceFacts]:
-        """Return the network interfaces by name. Raise UnknownFactError if they are unknown."""
         return require_fact(self.facts.get("interfaces"), "interfaces")
+
+    def find_interfaces(self, address: str) -> dict[str, InterfaceFacts]:
+        """Return the interfaces that are known to have this address, by name."""
+        interfaces = self.facts.get("interfaces") or {}
+        return {name: each for name, each in interfaces.items() if address in each["addresses"]}
 
     def find_duplicates(self, kind: IdentifierKind, values: Iterable[str]) -> list[str]:
         """Return the names of the other hosts and Nodes that have any of these identifiers.
@@ -480,3 +482,19 @@ class CheckContext:
             ordered.extend(str(address) for address in sorted(matching, key=int))
         kept = [address for address in self.kept_addresses if address in ordered]
         return list(dict.fromkeys([*kept, *ordered]))
+
+
+Check = Callable[[CheckContext], CheckFailure | None]
+REGISTERED: dict[CheckName, Check] = {}
+
+
+def check(name: CheckName) -> Callable[[Check], Check]:
+    """Register a check. It returns None or a CheckFailure, or raises UnknownFactError."""
+
+    def register(function: Check) -> Check:
+        if name in REGISTERED:
+            raise ValueError(f"two preflight checks are called {name}")
+        REGISTERED[name] = function
+        return function
+
+    return register

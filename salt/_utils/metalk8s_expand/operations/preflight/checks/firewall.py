@@ -6,7 +6,7 @@ Neither the kubelet nor the Pods exist yet, so their traffic cannot be tested wi
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice, product
 
@@ -16,20 +16,21 @@ from metalk8s_expand.operations.preflight.checks.context import (
     CheckContext,
     CheckFailure,
     UnknownFactError,
+    check,
     require_fact,
 )
-from metalk8s_expand.operations.preflight.checks.packet_filter import iptables, nftables
-from metalk8s_expand.operations.preflight.checks.packet_filter.rules import (
+from metalk8s_expand.operations.preflight.checks.packet_filter import (
     Field,
     Packet,
     Range,
     Table,
     Verdict,
+    parse_iptables,
     parse_network,
+    parse_nftables,
     parse_protocol,
     trace,
 )
-from metalk8s_expand.operations.preflight.checks.registry import check
 from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.ports import API_PORT, KUBELET_PORT
 
@@ -100,50 +101,36 @@ def check_firewall(host: CheckContext) -> CheckFailure | None:
 
 
 def get_ip_version(address: str) -> int:
-    """Return 4 or 6, the IP version of a node's address and thus of the firewall rules to check."""
     return 6 if ":" in address else 4
 
 
 def _read_tables(host: CheckContext) -> tuple[list[Table], list[str]]:
-    """Parse the firewall rules that the host reported.
-
-    Returns the tables, and the backends ("nftables", "iptables-legacy") whose rules could not be
-    listed or parsed.
-    """
+    """Return the tables, and the backends whose rules could not be listed or parsed."""
     listings = require_fact(host.facts.get("filters"), "filters")
     version = get_ip_version(host.node.address)
-    tables: dict[str, Table] = {}
-    legacy: list[Table] = []
-    unreadable = []
-    try:
-        native_tables = nftables.parse_tables(_require_listing(listings["nftables"]), version)
-        tables = {table.name: table for table in native_tables}
-    except PARSE_ERRORS:
-        unreadable.append("nftables")
-    try:
-        translated = iptables.parse_tables(
-            _require_listing(listings["iptables"]), version, is_legacy=False
-        )
-    except PARSE_ERRORS:
-        # No chain is lost: nft lists those of iptables-nft too, although conditions that use
-        # iptables extensions cannot be evaluated from its output.
-        translated = []
-    for table in translated:
-        native = tables.get(table.name, table)
-        tables[table.name] = replace(native, chains={**native.chains, **table.chains})
-    try:
-        legacy = iptables.parse_tables(
-            _require_listing(listings["iptables_legacy"]), version, is_legacy=True
-        )
-    except PARSE_ERRORS:
-        unreadable.append("iptables-legacy")
-    return [*tables.values(), *legacy], unreadable
+    native = _parse_listing(listings["nftables"], lambda text: parse_nftables(text, version))
+    translated = _parse_listing(
+        listings["iptables"], lambda text: parse_iptables(text, version, is_legacy=False)
+    )
+    legacy = _parse_listing(
+        listings["iptables_legacy"], lambda text: parse_iptables(text, version, is_legacy=True)
+    )
+    tables = {table.name: table for table in native or ()}
+    # Without this listing no chain is lost: nft lists those of iptables-nft too, although
+    # conditions that use iptables extensions cannot be evaluated from its output.
+    for table in translated or ():
+        listed = tables.get(table.name, table)
+        tables[table.name] = replace(listed, chains={**listed.chains, **table.chains})
+    backends = {"nftables": native, "iptables-legacy": legacy}
+    unreadable = [name for name, parsed in backends.items() if parsed is None]
+    return [*tables.values(), *(legacy or ())], unreadable
 
 
-def _require_listing(listing: str | None) -> str:
-    if listing is None:
-        raise ValueError("the host could not list the rules")
-    return listing
+def _parse_listing(listing: str | None, parse: Callable[[str], list[Table]]) -> list[Table] | None:
+    try:
+        return None if listing is None else parse(listing)
+    except PARSE_ERRORS:
+        return None
 
 
 def _trace_traffic(host: CheckContext, tables: Sequence[Table]) -> tuple[_Obstacles, _Obstacles]:
@@ -173,22 +160,12 @@ def _trace_traffic(host: CheckContext, tables: Sequence[Table]) -> tuple[_Obstac
 def _trace_chain(
     table: Table, chain_name: str, traffic: Sequence[tuple[str, Packet]]
 ) -> tuple[list[str], list[str]]:
-    """Return which traffic a firewall chain certainly drops, and which it might drop.
-
-    ``traffic`` pairs each packet with a label such as "TCP 10250". Both results are lists of these
-    labels, without duplicates.
-    """
-    certain = []
-    possible = []
-    for label, packet in traffic:
-        verdicts = trace(table, chain_name, packet)
-        if Verdict.DROP not in verdicts:
-            continue
-        if Verdict.ACCEPT in verdicts:
-            possible.append(label)
-        else:
-            certain.append(label)
-    return list(dict.fromkeys(certain)), list(dict.fromkeys(possible))
+    """Return the labels of the traffic that a chain certainly drops, and that it might drop."""
+    results = [(label, trace(table, chain_name, packet)) for label, packet in traffic]
+    drops = [(label, Verdict.ACCEPT in found) for label, found in results if Verdict.DROP in found]
+    certain = dict.fromkeys(label for label, may_pass in drops if not may_pass)
+    possible = dict.fromkeys(label for label, may_pass in drops if may_pass)
+    return list(certain), list(possible)
 
 
 def _accept_forwarding(table: Table) -> Table:
@@ -252,11 +229,7 @@ def _list_node_traffic(host: CheckContext) -> Iterator[tuple[str, Packet]]:
 
 
 def _parse_clients(host: CheckContext, addresses: Sequence[str]) -> list[Range | None]:
-    """Convert the IP addresses of the nodes that connect to this host into numeric ranges.
-
-    The host's own address and those of the other IP version are skipped. If none remains, the
-    result is ``[None]``, which stands for one client with an unknown address.
-    """
+    """Return the clients' addresses as ranges. None stands for a client of unknown address."""
     version = get_ip_version(host.node.address)
     clients = []
     for address in dict.fromkeys(addresses):
@@ -310,7 +283,4 @@ def _make_packet(
 
 def _find_interface(host: CheckContext, address: str) -> str | None:
     """Return the interface that packets for an address arrive on, or None if it is unknown."""
-    for name, interface in (host.facts.get("interfaces") or {}).items():
-        if address in interface["addresses"] and name != "lo":
-            return str(name)
-    return None
+    return next((name for name in host.find_interfaces(address) if name != "lo"), None)

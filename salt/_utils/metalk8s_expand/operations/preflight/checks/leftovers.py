@@ -15,9 +15,10 @@ from metalk8s_expand.operations.preflight.checks.context import (
     CheckFailure,
     ExistingNode,
     UnknownFactError,
+    check,
     require_fact,
+    suggest_as_root,
 )
-from metalk8s_expand.operations.preflight.checks.registry import check
 from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.salt import saltenv
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
@@ -81,7 +82,7 @@ def check_leftovers(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             f"the interfaces {', '.join(interfaces)} of another Pod network",
             "none",
-            Hint("run as root on the host: ", Command(delete_commands)),
+            suggest_as_root(delete_commands),
             code="leftovers-interfaces",
         )
     paths = [
@@ -182,7 +183,6 @@ def _find_role_leftovers(host: CheckContext, leftovers: Sequence[str]) -> CheckF
 
 
 def _format_move_command(paths: Sequence[str]) -> str:
-    """Return the command that moves the files of an earlier installation out of the way."""
     # The minion's directory also has the old master's key, with which it would reject this master.
     sources = [dirname(path) if path == MINION_KEY else path for path in paths]
     commands = [
@@ -317,10 +317,7 @@ def _explain_how_to_free_name(host: CheckContext, node: ExistingNode) -> Hint:
 
 
 def _find_key_conflict(host: CheckContext) -> str | None:
-    """Describe how the host's minion key differs from the one the master has for the node's name.
-
-    Returns None if the keys match or the master has no key of that name.
-    """
+    """Describe how the host's minion key differs from the one that the master has for its name."""
     expected = host.cluster.keys.get(host.name)
     if not expected:
         return None

@@ -16,10 +16,10 @@ from metalk8s_expand.operations.preflight.checks.context import (
     CheckFailure,
     Severity,
     UnknownFactError,
+    check,
     require_fact,
 )
 from metalk8s_expand.operations.preflight.checks.facts import DirectoryFacts
-from metalk8s_expand.operations.preflight.checks.registry import check
 from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes import quantities
 from metalk8s_expand.platform.parsing.schema import as_mapping
@@ -134,10 +134,7 @@ def check_disk(host: CheckContext) -> CheckFailure | None:
 
 
 def _find_shortage(directories: Mapping[str, DirectoryFacts], required: DiskUsage) -> str | None:
-    """Return a message if a file system has less free space or fewer inodes than required.
-
-    All ``directories`` are on that one file system. Returns None if no shortage was measured.
-    """
+    """Describe what the one file system of these directories lacks, if anything."""
     for path, directory in directories.items():
         free = directory.get("free_mb")
         if free is not None and free < required.megabytes:
@@ -151,7 +148,6 @@ def _find_shortage(directories: Mapping[str, DirectoryFacts], required: DiskUsag
 def _format_shortage_hint(
     directory: DirectoryFacts, paths: Sequence[str], required: DiskUsage, configured: DiskUsage
 ) -> str:
-    """Return what to do about the file system of ``paths``, which lacks space or inodes."""
     mount = directory["mount"]
     free_mb = directory.get("free_mb")
     if free_mb is not None and free_mb < required.megabytes:
@@ -308,10 +304,7 @@ def _list_used_directories(host: CheckContext) -> list[str]:
 
 
 def _get_reported_directories(host: CheckContext) -> dict[str, DirectoryFacts]:
-    """Return the file system facts of each directory that the node will write to, by path.
-
-    Directories for which the host reported nothing are omitted.
-    """
+    """Return the facts of the directories that the node will write to, where they are known."""
     facts = require_fact(host.facts.get("directories"), "directories")
     directories = {}
     for path in _list_used_directories(host):
@@ -321,7 +314,6 @@ def _get_reported_directories(host: CheckContext) -> dict[str, DirectoryFacts]:
 
 
 def _require_directories(host: CheckContext) -> None:
-    """Raise UnknownFactError unless the host reports every directory that the node uses."""
     reported = _get_reported_directories(host)
     unknown = [path for path in _list_used_directories(host) if path not in reported]
     if unknown:

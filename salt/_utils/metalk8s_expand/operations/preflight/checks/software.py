@@ -24,10 +24,11 @@ from metalk8s_expand.operations.preflight.checks.context import (
     CheckFailure,
     Severity,
     UnknownFactError,
+    check,
     require_fact,
+    suggest_as_root,
 )
 from metalk8s_expand.operations.preflight.checks.facts import ServiceState
-from metalk8s_expand.operations.preflight.checks.registry import check
 from metalk8s_expand.platform import dnf_messages
 from metalk8s_expand.platform.hints import Command, Hint
 
@@ -68,6 +69,11 @@ SERVICES: Mapping[str, Sequence[str]] = {
 DEPLOYED_SERVICES = ("containerd", "kubelet")
 # The deployment starts these. A minion is no conflict, so ``SERVICES`` lacks it.
 REQUIRED_SERVICES = (*DEPLOYED_SERVICES, "salt-minion")
+# These ask for confirmation, so that the operator sees what else they would remove.
+UNINSTALL_COMMANDS = {
+    **dict.fromkeys(RHEL_FAMILY, ("dnf", "remove")),
+    **dict.fromkeys(DEBIAN_FAMILY, ("apt-get", "purge")),
+}
 WILDCARD_ADDRESSES = ("", "0.0.0.0", "::")
 # The IDs of the cluster's own repositories start with this.
 CLUSTER_PREFIX = "metalk8s-"
@@ -82,21 +88,18 @@ DNF_PREREQUISITES = (
 
 
 def list_packages_to_query(requirements: HostRequirements) -> tuple[str, ...]:
-    """Return the names of the conflicting packages to look for on a new host."""
     if requirements.packages is None:
         return PACKAGES
     return tuple(requirements.packages)
 
 
 def list_services_to_query(requirements: HostRequirements) -> tuple[str, ...]:
-    """Return the names of the systemd services to look for on a new host."""
     return tuple(dict.fromkeys([*(requirements.services or ()), *SERVICES, *REQUIRED_SERVICES]))
 
 
 def list_ports_to_query(
     requirements: HostRequirements, node_roles: Sequence[str]
 ) -> tuple[int, ...]:
-    """Return the ports on which to identify the listening process on a new host."""
     port_rules = requirements.get_ports(node_roles)
     return tuple(dict.fromkeys(rule.port for rule in port_rules))
 
@@ -203,7 +206,7 @@ def _check_copy(host: CheckContext) -> CheckFailure | None:
     found = f"the master cannot copy a file to the host: {problem}"
     wanted = "a working scp, with which salt-ssh copies files"
     if re.search(r"scp: (command )?not found", problem):
-        hint = Hint("run as root on the host: ", Command("dnf install openssh-clients"))
+        hint = suggest_as_root("dnf install openssh-clients")
         return CheckFailure(found, wanted, hint, code="packages-no-scp")
     # scp names the file only if the transfer has begun.
     advice = "give sshd a working sftp subsystem, such as internal-sftp, and reload it"
@@ -226,7 +229,7 @@ def _find_missing_directories(host: CheckContext) -> CheckFailure | None:
     return CheckFailure(
         f"the kubelet package is installed, but {', '.join(missing)} is missing",
         "the directories of the package, because the deployment does not create them",
-        Hint("run as root on the host: ", Command(f"mkdir -p -Z {shlex.join(missing)}")),
+        suggest_as_root(f"mkdir -p -Z {shlex.join(missing)}"),
         code="packages-missing-directory",
     )
 
@@ -245,8 +248,9 @@ def _find_conflicting_packages(host: CheckContext) -> CheckFailure | None:
     conflicting = [name for name in installed if name not in version_dependent]
     if conflicting:
         hint = Hint("uninstall them from the host")
-        if command := _format_uninstall_command(host, conflicting):
-            hint = Hint("if nothing on the host needs them, run as root there: ", Command(command))
+        if program := UNINSTALL_COMMANDS.get(host.distribution):
+            command = Command(shlex.join([*program, *conflicting]))
+            hint = Hint("if nothing on the host needs them, run as root there: ", command)
         return CheckFailure(", ".join(conflicting), "none of them", hint, code="packages-conflict")
     if not version_dependent:
         return None
@@ -264,18 +268,6 @@ def _find_conflicting_packages(host: CheckContext) -> CheckFailure | None:
         Severity.WARNING,
         code="packages-possible-conflict",
     )
-
-
-def _format_uninstall_command(host: CheckContext, packages: Sequence[str]) -> str | None:
-    """Return the command that removes packages, or None if the package manager is unknown.
-
-    The command asks for confirmation, so that the operator sees what else it would remove.
-    """
-    if host.distribution in RHEL_FAMILY:
-        return shlex.join(["dnf", "remove", *packages])
-    if host.distribution in DEBIAN_FAMILY:
-        return shlex.join(["apt-get", "purge", *packages])
-    return None
 
 
 @check(CheckName.SERVICES)
@@ -320,18 +312,13 @@ def _find_conflicting_services(
     return CheckFailure(
         ", ".join(descriptions),
         "neither running nor enabled",
-        Hint("run as root on the host: ", Command(f"systemctl disable --now {shlex.join(names)}")),
+        suggest_as_root(f"systemctl disable --now {shlex.join(names)}"),
         Severity.ERROR if is_fatal else Severity.WARNING,
     )
 
 
 def _is_conflicting_service(host: CheckContext, name: str) -> bool:
-    """Return whether the ``services`` check should report this service if it is active or enabled.
-
-    A service on the saltenv's list is always reported. Any other is exempt if
-    the ``packages`` check already reports the package that it comes from, or if it may be the
-    containerd or kubelet that deploying this node installs.
-    """
+    """Exempt the deployment's own services, and those that ``packages`` already reports."""
     rejected = host.profile.requirements.services
     if rejected is not None and name in rejected:
         return True
@@ -422,20 +409,18 @@ def _build_unknown(reason: str) -> UnknownFactError:
 
 
 def _report_repository(host: CheckContext, name: str, found: str, wanted: str) -> CheckFailure:
-    """Report a repository whose metadata dnf could not read."""
     severity = Severity.WARNING if host.has_software else Severity.ERROR
     if not name.startswith(CLUSTER_PREFIX):
-        hint = Hint(
+        advice = (
             f"correct the URL of {name} or the network path to it, or disable that repository if it"
-            " is not needed; to test it, run as root on the host: ",
-            Command(f"dnf makecache --repo={name}"),
+            " is not needed"
         )
         if host.cluster.has_proxy:
-            hint = Hint(
+            advice = (
                 "check proxy in /etc/dnf/dnf.conf, since dnf does not use the proxies of"
-                " bootstrap.yaml; to test it, run as root on the host: ",
-                Command(f"dnf makecache --repo={name}"),
+                " bootstrap.yaml"
             )
+        hint = Hint(f"{advice}; to test it, ", suggest_as_root(f"dnf makecache --repo={name}"))
         return CheckFailure(found, wanted, hint, severity, code="repositories-unavailable")
     if "GPG" not in found:
         # The deployment need not use every repository that the cluster serves.

@@ -16,7 +16,6 @@ from metalk8s_expand.cluster.config.thresholds import Thresholds
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.operations.preflight import findings
 from metalk8s_expand.operations.preflight.checks import context as checks_context
-from metalk8s_expand.operations.preflight.checks import registry as checks_registry
 from metalk8s_expand.operations.preflight.checks.context import (
     CheckContext,
     Endpoint,
@@ -584,7 +583,7 @@ def test_second_check_of_same_name_is_refused() -> None:
         raise UnknownFactError("never called")
 
     with pytest.raises(ValueError, match="two preflight checks are called disk"):
-        checks_registry.check(CheckName.DISK)(disk)
+        checks_context.check(CheckName.DISK)(disk)
 
 
 def test_500_hosts_and_5000_nodes_are_compared_by_index() -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from metalk8s_expand.cluster.config.thresholds import Thresholds
 from metalk8s_expand.cluster.nodes.address_conflicts import ConflictingNode
-from metalk8s_expand.operations.preflight import bgp_port
+from metalk8s_expand.operations.preflight import peer_ports
 from metalk8s_expand.operations.preflight.checks.context import (
     BgpConnections,
     CheckContext,
@@ -162,6 +162,6 @@ def test_running_bgp_daemon_gets_no_second_connection():
     clone = make_host({"address_conflicts": {"10.150.0.5": ["52:54:00:00:00:99"]}})
 
     for host in (clone, make_host({"ports": [179]}), make_host({}, taken)):
-        with mock.patch.object(bgp_port, "try_connections") as connect:
-            assert bgp_port.probe(host, connect) is None
+        with mock.patch.object(peer_ports, "try_connections") as connect:
+            assert peer_ports.probe_bgp_port(host, connect) is None
         connect.assert_not_called()

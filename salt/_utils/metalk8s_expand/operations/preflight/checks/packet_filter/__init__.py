@@ -1,1 +1,0 @@
-"""Parse and evaluate the firewall rules of a host."""
