@@ -12,12 +12,12 @@ import pytest
 
 from metalk8s_expand.cluster.context import ClusterContext, build_etcd_client
 from metalk8s_expand.cluster.etcd.members import Alarm, Member
-from metalk8s_expand.cluster.nodes import manifest, roles
+from metalk8s_expand.cluster.nodes import health, manifest, roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
-from metalk8s_expand.cluster.snapshot import read_snapshot
+from metalk8s_expand.cluster.snapshot import ClusterSnapshot, read_snapshot
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.platform.errors import DeployError, QuorumError
-from metalk8s_expand.platform.problems import serialize_texts
+from metalk8s_expand.platform.problems import Problem, serialize_texts
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.etcd_members import FakeEtcd, dead_etcd, voter
@@ -46,6 +46,22 @@ def dead(kube: FakeKube) -> ClusterContext:
 
 def alone(kube: FakeKube) -> ClusterContext:
     return FakeCluster({}, kube, None)
+
+
+def judge(
+    cluster: ClusterContext,
+    node: NodeSpec,
+    node_obj: dict[str, Any],
+    members: list[Member] | None = None,
+    scope: verification.Scope = verification.AUDIT,
+    silent: dict[str, Problem] | None = None,
+) -> list[Problem]:
+    snapshot = ClusterSnapshot({node.name: node_obj}, members)
+    return verification.ClusterView(cluster, snapshot, scope, silent or {}).judge([node])[node.name]
+
+
+def find_running_problems(cluster: ClusterContext, name: str) -> list[Problem]:
+    return verification.find_node_problems(cluster, name, verification.RUNNING)
 
 
 def agent(name: str, on: str, ready: str = "True", **metadata: Any) -> dict[str, Any]:
@@ -81,7 +97,7 @@ class TestAgents:
             kube.put_pod(agent("calico-node", on, "False"), on)
         requests: list[str] = []
         kube.fail = requests.append
-        problems = verification.find_node_daemon_problems(alone(kube), ["w-1", "w-2"])
+        problems = health.find_agent_problems(verification.list_agents(kube, ["w-1", "w-2"]))
         assert [str(problem).split()[1] for problem in problems] == [
             "calico-node-w-1",
             "calico-node-w-2",
@@ -98,10 +114,7 @@ class TestNode:
         assert problem.code == "node-not-registered"
 
     def test_given_observation_avoids_request(self) -> None:
-        assert (
-            verification.find_node_problems(alone(FakeKube()), WORKER, observed=stored(WORKER))
-            == []
-        )
+        assert judge(alone(FakeKube()), WORKER, stored(WORKER)) == []
 
     def test_healthy_member_has_no_problem(self) -> None:
         kube = FakeKube(stored(ETCD))
@@ -145,19 +158,22 @@ class TestNode:
         kube = FakeKube(stored(ETCD))
         kube.put_static_pods("e-1", "etcd")
         assert (
-            verification.find_node_problems(
-                dead(kube), ETCD, members=[voter(1, name="boot"), voter(2, name="e-1")]
+            judge(
+                dead(kube),
+                ETCD,
+                stored(ETCD),
+                members=[voter(1, name="boot"), voter(2, name="e-1")],
             )
             == []
         )
 
-    def test_alarm_is_a_problem_unless_the_caller_gives_the_members(self) -> None:
+    def test_alarm_is_a_problem_unless_the_caller_reports_it_once(self) -> None:
         kube = FakeKube(stored(ETCD))
         kube.put_static_pods("e-1", "etcd")
         members = [voter(2, name="e-1", alarms=(NOSPACE,))]
         [problem] = verification.find_node_problems(access(kube, *members), ETCD)
         assert "alarm NOSPACE of member e-1 (2)" in str(problem)
-        assert verification.find_node_problems(access(kube, *members), ETCD, members) == []
+        assert judge(access(kube, *members), ETCD, stored(ETCD), members) == []
 
     def test_missing_static_pod_is_a_problem(self) -> None:
         problems = verification.find_node_problems(
@@ -186,6 +202,57 @@ class TestNode:
         )
 
 
+FAULTS = ["drift", "agent", "static Pod", "member", "cluster ID", "alarm", "port", "taint"]
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize(
+    ("scope", "ignored"),
+    [
+        ("EVERYTHING", ["taint"]),
+        ("AFTER_DEPLOYMENT", ["taint"]),
+        ("PLANNING", ["drift", "agent", "cluster ID", "alarm", "taint"]),
+        ("RUNNING", ["drift", "agent", "port", "taint"]),
+        ("END_OF_RUN", ["drift", "agent", "static Pod", "alarm", "port", "taint"]),
+        ("AUDIT", ["agent", "alarm"]),
+    ],
+)
+def test_scope_leaves_out_only_its_own_faults(scope: str, ignored: list[str], fault: str) -> None:
+    node_obj = stored(ETCD)
+    node_obj["status"]["nodeInfo"] = {"kubeletVersion": "v1.34.3"}
+    if fault == "drift":
+        node_obj["metadata"]["labels"][manifest.VERSION_LABEL] = "0"
+    if fault == "taint":
+        node_obj["spec"] = {"taints": [replace(manifest.OUT_OF_SERVICE_TAINT, value="").as_dict()]}
+    kube = FakeKube(node_obj)
+    kube.put_static_pods("e-1", *([] if fault == "static Pod" else ["etcd"]))
+    kube.put_pod(agent("calico-node", "e-1", str(fault != "agent")), "e-1")
+    changes: dict[str, dict[str, Any]] = {
+        "member": {"learner": True},
+        "cluster ID": {"cluster_id": 8},
+        "alarm": {"alarms": (NOSPACE,)},
+    }
+    members = [voter(1, name="boot"), voter(2, name="e-1", **changes.get(fault, {}))]
+    unreachable = {"e-1": "timeout"} if fault == "port" else {}
+
+    with mock.patch.object(verification, "find_unreachable_kubelets", return_value=unreachable):
+        problems = judge(alone(kube), ETCD, node_obj, members, getattr(verification, scope))
+
+    assert len(problems) == (fault not in ignored)
+
+
+@pytest.mark.parametrize(
+    ("ready", "codes"),
+    [("True", ["silent", "node-drift"]), ("Unknown", ["node-not-ready", "node-drift", "silent"])],
+)
+def test_silent_kubelet_comes_first_while_its_node_is_ready(ready: str, codes: list[str]) -> None:
+    node_obj = stored(replace(WORKER, version="0"))
+    node_obj["status"]["conditions"] = [{"type": "Ready", "status": ready}]
+    silent = {"w-1": Problem("silent", "")}
+    problems = judge(alone(FakeKube()), WORKER, node_obj, None, verification.EVERYTHING, silent)
+    assert [problem.code for problem in problems] == codes
+
+
 class TestRunning:
     def test_running_components_do_not_depend_on_declaration(self) -> None:
         """The declaration lacks the bootstrap node, and no SSH connection reaches it."""
@@ -196,13 +263,11 @@ class TestRunning:
         kube = FakeKube(node_obj)
         kube.put_static_pods("e-1", "etcd")
         assert (
-            verification.find_running_problems(
-                access(kube, voter(1, name="boot"), voter(2, name="e-1")), "e-1"
-            )
+            find_running_problems(access(kube, voter(1, name="boot"), voter(2, name="e-1")), "e-1")
             == []
         )
         assert "etcd has no member at https://192.0.2.2:2380" in str(
-            verification.find_running_problems(access(kube, voter(1, name="boot")), "e-1")[0]
+            find_running_problems(access(kube, voter(1, name="boot")), "e-1")[0]
         )
 
     def test_missing_static_pod_is_a_problem(self, clock: FakeClock) -> None:
@@ -213,15 +278,13 @@ class TestRunning:
             verification.wait_until_running(clients, "e-1", 5, clock)
 
     def test_missing_node_is_a_problem(self) -> None:
-        [problem] = verification.find_running_problems(alone(FakeKube()), "w-1")
+        [problem] = find_running_problems(alone(FakeKube()), "w-1")
         assert problem.code == "node-not-registered"
 
     def test_node_that_is_not_ready_is_a_problem(self) -> None:
         node_obj = stored(WORKER)
         node_obj["status"] = {"conditions": []}
-        assert "not Ready" in str(
-            verification.find_running_problems(alone(FakeKube(node_obj)), "w-1")[0]
-        )
+        assert "not Ready" in str(find_running_problems(alone(FakeKube(node_obj)), "w-1")[0])
 
 
 class TestCluster:

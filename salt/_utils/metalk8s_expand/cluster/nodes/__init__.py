@@ -4,6 +4,6 @@ Start at ``spec``, whose ``NodeSpec`` is a declared node. ``manifest`` turns it 
 patch, using ``roles`` and ``ssh_annotations``. In the other direction, ``presence`` derives what a
 node is from all that the cluster knows about it, and ``health`` whether it works.
 
-Most modules are rules over objects that the caller has fetched. ``heartbeats``, which reads the
-Leases for ``heartbeat_rules``, and ``role_files`` make their own requests.
+Most modules are rules over objects that the caller has fetched. Only ``heartbeats`` and
+``role_files`` make their own requests.
 """

@@ -35,7 +35,7 @@ class ConflictingNode:
         """Describe a Node object. ``declared_names`` are the names of all nodes in the pillar."""
         return cls(
             name=get_name(node_obj),
-            ready=not health.find_ready_problems(node_obj),
+            ready=health.is_ready(node_obj),
             declared=get_name(node_obj) in declared_names,
             bootstrap=roles.has_role(node_obj, roles.BOOTSTRAP),
             terminating=node_obj if termination.is_terminating(node_obj) else None,

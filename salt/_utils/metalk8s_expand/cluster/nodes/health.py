@@ -1,12 +1,14 @@
-"""Evaluate the health of a deployed node from Kubernetes API objects. This module does no I/O.
+"""The rules about a node's Node object, Lease and system Pods.
 
 Each ``find_*_problems`` function returns messages for the operator, and none if the check passes.
-A missing or unknown value counts as a problem.
+A missing or unknown value counts as a problem. ``deployments/health/verification.py`` combines
+them into the verdict on a node.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 from metalk8s_expand.cluster.nodes import manifest, roles
 from metalk8s_expand.cluster.nodes.cordon import (
@@ -62,6 +64,24 @@ PRESSURE_ADVICE: Mapping[str, Text] = {
 # A Node with one of these conditions stays Ready, but no new Pods are scheduled on it.
 BLOCKING_CONDITIONS = {**PRESSURE_ADVICE, "NetworkUnavailable": "repair the node's network Pod"}
 MAX_TESTED_NAMES = 20
+# The kubelet's default Lease duration.
+LEASE_DURATION_S = 40.0
+# A kubelet renews its Lease four times per duration. It has missed a renewal if its Lease trails
+# the newest one by more than this fraction of the duration, which is one and a half intervals.
+MAX_DELAY_FRACTION = 0.375
+
+
+class Heartbeat(NamedTuple):
+    """The last renewal of a kubelet's Lease."""
+
+    # The Lease's renewTime, exactly as the API returned it, and in seconds since the epoch.
+    renewed: str
+    seconds: float = 0.0
+    duration: float = LEASE_DURATION_S
+
+
+# By node name. A kubelet without a Lease has no entry.
+Heartbeats = Mapping[str, Heartbeat]
 
 
 def build_test_command(names: Sequence[str]) -> Command:
@@ -97,35 +117,90 @@ def list_added_roles(node: NodeSpec, node_obj: NodeObject) -> tuple[str, ...]:
     return roles.subtract_core_roles(node.roles, roles.parse_roles(get_labels(node_obj)))
 
 
-def find_node_problems(node: NodeSpec, node_obj: NodeObject | None) -> list[Problem]:
-    """Check that the Node is Ready and has the roles, labels and taints that ``node`` declares.
+def is_ready(obj: NodeObject | PodObject) -> bool:
+    return _find_ready_condition(obj).get("status") == "True"
 
-    Labels and taints that others have added to the Node are ignored. ``node_obj`` is None if the
-    Node does not exist, which is reported as a problem.
+
+def list_ready_names(nodes: Iterable[NodeObject]) -> list[str]:
+    return [get_name(node_obj) for node_obj in nodes if is_ready(node_obj)]
+
+
+def find_node_problems(node: NodeSpec, node_obj: NodeObject | None) -> list[Problem]:
+    """Check that the Node exists, is Ready, and has the declared roles, labels and taints.
+
+    This is the part of the verdict that takes no further request, which is all that ``status``
+    shows. Labels and taints that others have added are ignored.
     """
     if node_obj is None:
         return [describe_node("node-not-registered", node.name, "is not registered")]
     problems = find_ready_problems(node_obj)
     for change in manifest.find_drift(node, node_obj):
         if not change.path.startswith("metadata.annotations"):
-            message = (
-                f"{change.path} is {_format_value(change.found)},"
-                f" declared {_format_value(change.wanted)}"
+            found, wanted = (
+                "absent" if value is None else repr(value)
+                for value in (change.found, change.wanted)
             )
+            message = f"{change.path} is {found}, declared {wanted}"
             problems.append(Problem("node-drift", message, node.name, f"Node {node.name}: "))
     return problems
 
 
 def find_ready_problems(node_obj: NodeObject | PodObject) -> list[Problem]:
-    """Check that the Node's Ready condition is True."""
-    reason = _explain_not_ready(node_obj)
-    if reason is None:
+    if is_ready(node_obj):
         return []
-    return [describe_node("node-not-ready", get_name(node_obj), f"is not Ready: {reason}")]
+    message = f"is not Ready: {_explain_not_ready(node_obj)}"
+    return [describe_node("node-not-ready", get_name(node_obj), message)]
 
 
-def list_ready_names(nodes: Iterable[NodeObject]) -> list[str]:
-    return [get_name(node_obj) for node_obj in nodes if not find_ready_problems(node_obj)]
+def is_renewal(before: str, after: str) -> bool:
+    """Return whether two readings of a renewTime prove that a kubelet runs. "" means no Lease.
+
+    Any change counts, and the Lease's age does not, because the node's clock may be wrong.
+    """
+    return after not in ("", before)
+
+
+def find_silent_kubelets(
+    baseline: Heartbeats, current: Heartbeats, names: Iterable[str]
+) -> dict[str, Problem]:
+    """Return a problem for each node whose Lease has not been renewed since the baseline."""
+    problems = {}
+    for name in names:
+        before, after = (each[name].renewed if name in each else "" for each in (baseline, current))
+        if not after:
+            message = "is not Ready: its kubelet has no Lease in kube-node-lease"
+            problems[name] = describe_node("kubelet-lease-missing", name, message)
+        elif not is_renewal(before, after):
+            message = "is not Ready: its kubelet does not renew its Lease in kube-node-lease"
+            problems[name] = describe_node(
+                "kubelet-lease-stale", name, f"{message}, last at {after}"
+            )
+    return problems
+
+
+def find_overdue(heartbeats: Heartbeats, names: Iterable[str]) -> set[str]:
+    """Return the nodes whose kubelet has no Lease or has missed a renewal."""
+    newest = _find_newest_renewal(heartbeats)
+    return {
+        name
+        for name in names
+        if not (last := heartbeats.get(name))
+        or newest - last.seconds > last.duration * MAX_DELAY_FRACTION
+    }
+
+
+def find_stale(
+    heartbeats: Heartbeats, names: Iterable[str], max_age_s: float, now: float
+) -> set[str]:
+    """Return the nodes that have a Lease, but have not renewed it for ``max_age_s``."""
+    # The newest renewal may come from a host whose clock is fast.
+    cutoff = min(now, _find_newest_renewal(heartbeats)) - max_age_s
+    return {name for name in names if name in heartbeats and heartbeats[name].seconds < cutoff}
+
+
+def _find_newest_renewal(heartbeats: Heartbeats) -> float:
+    """Ages are measured from this, because the clocks of the master and the nodes may differ."""
+    return max((heartbeat.seconds for heartbeat in heartbeats.values()), default=0.0)
 
 
 def find_blocking_conditions(
@@ -186,7 +261,7 @@ def find_cordon_problems(
 def find_out_of_service_problems(node_obj: NodeObject) -> list[Problem]:
     """Check for the out-of-service taint on a Ready Node, from which it evicts all Pods."""
     key, name = manifest.OUT_OF_SERVICE_TAINT.key, get_name(node_obj)
-    if find_ready_problems(node_obj) or all(taint["key"] != key for taint in get_taints(node_obj)):
+    if not is_ready(node_obj) or all(taint["key"] != key for taint in get_taints(node_obj)):
         return []
     command = Command(f"kubectl taint node {name} {key}-")
     message = Hint(f"is running, but has the taint {key}; to keep the node: ", command)
@@ -194,12 +269,10 @@ def find_out_of_service_problems(node_obj: NodeObject) -> list[Problem]:
 
 
 def list_static_pod_components(node: NodeSpec) -> tuple[str, ...]:
-    """Return the components that the node's roles run as static Pods, such as "etcd"."""
     return tuple(component for role in node.roles for component in STATIC_PODS.get(role, ()))
 
 
 def list_static_pod_manifests(node_roles: Iterable[str]) -> list[str]:
-    """Return the paths of the manifests of these roles' static Pods."""
     return [
         STATIC_POD_MANIFEST.format(component=component)
         for role in node_roles
@@ -223,13 +296,11 @@ def find_unready_static_pods(node: NodeSpec, pods: Iterable[PodObject]) -> dict[
     return unready
 
 
-def find_node_daemon_problems(pods: Iterable[PodObject]) -> list[Problem]:
-    """Return a message for each per-node system Pod among ``pods`` that is not Ready.
+def find_agent_problems(pods: Iterable[PodObject]) -> list[Problem]:
+    """Return a message for each agent among ``pods`` that is not Ready.
 
-    These are ``calico-node``, ``flannel`` and ``apiserver-proxy``. All other Pods are ignored.
-
-    A missing Pod is not reported, because which ones a node needs depends on how it was deployed.
-    Terminating Pods are skipped, because newer ones are replacing them.
+    A missing one is not reported, because which ones a node needs depends on how it was deployed.
+    A terminating one is being replaced.
     """
     problems = []
     for pod in pods:
@@ -242,11 +313,11 @@ def find_node_daemon_problems(pods: Iterable[PodObject]) -> list[Problem]:
 
 def find_pod_problems(subject: str, pod: PodObject) -> list[Problem]:
     """Return a message that starts with ``subject`` unless the Pod is Ready."""
-    reason = _explain_not_ready(pod)
-    if reason is None:
+    if is_ready(pod):
         return []
     # The condition only lists the unready containers.
-    return [to_problem(f"{subject} is not Ready: {explain_containers(pod) or reason}")]
+    reason = explain_containers(pod) or _explain_not_ready(pod)
+    return [to_problem(f"{subject} is not Ready: {reason}")]
 
 
 def count_replicas(deployment: JsonMapping) -> tuple[int, int]:
@@ -281,23 +352,16 @@ def list_ready_addresses(endpoints: JsonMapping) -> Iterator[str]:
 
 def _get_conditions(obj: NodeObject | PodObject) -> Sequence[Condition]:
     status = obj.get("status")
-    if not status:
-        return ()
-    return status.get("conditions") or ()
+    return (status.get("conditions") if status else None) or ()
 
 
-def _explain_not_ready(obj: NodeObject | PodObject) -> str | None:
-    """Return why the object is not Ready, or None if it is."""
-    conditions = _get_conditions(obj)
-    ready = next((condition for condition in conditions if condition.get("type") == "Ready"), None)
-    if ready is None:
+def _find_ready_condition(obj: NodeObject | PodObject) -> Condition:
+    return next((each for each in _get_conditions(obj) if each.get("type") == "Ready"), Condition())
+
+
+def _explain_not_ready(obj: NodeObject | PodObject) -> str:
+    ready = _find_ready_condition(obj)
+    if not ready:
         return "it has never reported its status"
-    if ready.get("status") == "True":
-        return None
     details = [sanitize(text) for text in (ready.get("reason"), ready.get("message")) if text]
-    reason = ": ".join(details) or "no reason given"
-    return f"{sanitize(ready.get('status'))}, {reason}"
-
-
-def _format_value(value: str | None) -> str:
-    return "absent" if value is None else repr(value)
+    return f"{sanitize(ready.get('status'))}, {': '.join(details) or 'no reason given'}"

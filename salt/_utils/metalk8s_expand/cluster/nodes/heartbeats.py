@@ -1,22 +1,19 @@
-"""Read and watch the Leases that kubelets renew in kube-node-lease.
+"""Find out whether kubelets are alive, by watching the Leases that they renew.
 
-The Ready condition is not enough: it stays True for 40 seconds or more after a kubelet has died.
+The Ready condition is not enough: it stays True for 40 seconds or more after a kubelet has died,
+and a live kubelet reports False when its container runtime fails. ``health.is_renewal`` is the
+proof of life.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
-from metalk8s_expand.cluster.nodes.heartbeat_rules import (
-    Heartbeat,
-    Heartbeats,
-    describe_missing_renewal,
-    find_overdue,
-    find_unrenewed,
-    restore_heartbeat,
-)
+from metalk8s_expand.cluster.nodes import health
+from metalk8s_expand.cluster.nodes.health import LEASE_DURATION_S, Heartbeat, Heartbeats
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import DeadlineError
 from metalk8s_expand.platform.kubernetes.api import JsonObject
@@ -27,8 +24,6 @@ from metalk8s_expand.platform.problems import Problem
 log = logging.getLogger(__name__)
 
 LEASES_PATH = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
-# The kubelet's default Lease duration.
-LEASE_DURATION_S = 40.0
 # Describes the missing RBAC permission if the API server responds with 403.
 PERMISSION = "read the Leases of kubelets, which show whether a Node is Ready now"
 # A running kubelet renews its Lease within this time, which is twice its default interval.
@@ -41,138 +36,89 @@ LARGE_LIST_POLL_INTERVAL_S = 5.0
 MAX_SINGLE_READS = 20
 
 
-def list_heartbeats(kube: Kube) -> dict[str, Heartbeat]:
-    """Return the last heartbeat of every kubelet by node name, using one list request.
+def read_heartbeats(kube: Kube, names: Collection[str] | None = None) -> dict[str, Heartbeat]:
+    """Read the Leases of these kubelets with one request each, or else list those of all."""
 
-    Raises UnreachableError with a hint if the master lacks the RBAC permission.
-    """
-    leases = explain_forbidden(
-        PERMISSION, lambda: kube.list_all(LEASES_PATH, slim=drop_managed_fields)
-    )
+    def read() -> dict[str, JsonObject | None]:
+        if names is not None:
+            return {name: kube.get(f"{LEASES_PATH}/{name}") for name in names}
+        leases = kube.list_all(LEASES_PATH, slim=drop_managed_fields)
+        return {get_name(lease): lease for lease in leases}
+
     heartbeats = {}
-    for lease in leases:
-        heartbeat = _parse_heartbeat(lease)
-        if heartbeat:
-            heartbeats[get_name(lease)] = heartbeat
+    for name, lease in explain_forbidden(PERMISSION, read).items():
+        spec = (lease or {}).get("spec") or {}
+        renewed = str(spec.get("renewTime") or "")
+        duration = float(spec.get("leaseDurationSeconds") or LEASE_DURATION_S)
+        # A Lease that no kubelet has renewed yet has no time.
+        with suppress(ValueError):
+            heartbeats[name] = Heartbeat(renewed, parse_timestamp(renewed), duration)
     return heartbeats
-
-
-def get_heartbeat(kube: Kube, name: str) -> dict[str, Heartbeat]:
-    """Read one kubelet's Lease and return ``{name: last renewal}``, or ``{}`` without a Lease."""
-    lease = explain_forbidden(PERMISSION, lambda: kube.get(f"{LEASES_PATH}/{name}"))
-    heartbeat = _parse_heartbeat(lease) if lease else None
-    return {name: heartbeat} if heartbeat else {}
 
 
 def read_renewal(kube: Kube, name: str) -> str:
     """Return the renewTime of a kubelet's Lease, or "" if it has no Lease."""
-    heartbeat = get_heartbeat(kube, name).get(name)
+    heartbeat = read_heartbeats(kube, [name]).get(name)
     return heartbeat.renewed if heartbeat else ""
-
-
-def _parse_heartbeat(lease: JsonObject) -> Heartbeat | None:
-    """Return the last renewal of a Lease, or None if no kubelet has renewed it yet."""
-    spec = lease.get("spec") or {}
-    renewed = str(spec.get("renewTime") or "")
-    try:
-        seconds = parse_timestamp(renewed)
-    except ValueError:
-        return None
-    duration = float(spec.get("leaseDurationSeconds") or LEASE_DURATION_S)
-    return Heartbeat(renewed, seconds, duration)
 
 
 @dataclass(frozen=True)
 class HeartbeatWatch:
-    """Detects running kubelets by comparing their Leases with an earlier reading."""
+    """Reports the kubelets that have not renewed their Leases since an earlier reading."""
 
     kube: Kube
-    # The last renewal of each kubelet's Lease at the time the watch started, by node name.
     baseline: Heartbeats
 
+    def find_silent(self, names: Collection[str]) -> dict[str, Problem]:
+        current = read_heartbeats(self.kube, None if self._should_list(names) else names)
+        return health.find_silent_kubelets(self.baseline, current, names)
+
     def find_problems(self, name: str) -> list[Problem]:
-        """Return a message unless the node's kubelet has renewed its Lease since the baseline.
-
-        The baseline is the earlier reading of the Leases that this object was created with.
-        """
-        current = get_heartbeat(self.kube, name)
-        if find_unrenewed(self.baseline, current, [name]):
-            return [describe_missing_renewal(name, current)]
-        return []
-
-    def find_unrenewed_leases(self, names: Sequence[str]) -> dict[str, Problem]:
-        """Return a problem for each node whose Lease was not renewed since the watch started."""
-        current: dict[str, Heartbeat] = {}
-        if self._should_list(names):
-            current = list_heartbeats(self.kube)
-        else:
-            for name in names:
-                current.update(get_heartbeat(self.kube, name))
-        unrenewed = find_unrenewed(self.baseline, current, names)
-        return {name: describe_missing_renewal(name, current) for name in unrenewed}
+        return list(self.find_silent([name]).values())
 
     def wait(self, names: Sequence[str], clock: Clock) -> dict[str, Problem]:
-        """Wait up to ``RENEWAL_TIMEOUT_S`` for these kubelets to renew their Leases.
-
-        Return a problem for each node whose kubelet has not done so.
-        """
+        """Return the kubelets that are still silent after ``RENEWAL_TIMEOUT_S``."""
         log.debug("waiting for %s kubelets to renew their Leases", len(names))
-        pending = {name: describe_missing_renewal(name, self.baseline) for name in names}
+        silent = health.find_silent_kubelets(self.baseline, self.baseline, names)
 
-        def poll_pending() -> list[Problem]:
-            nonlocal pending
-            # A Lease that was renewed is not checked again.
-            pending = self.find_unrenewed_leases(list(pending))
-            return list(pending.values())
+        def poll() -> list[Problem]:
+            nonlocal silent
+            silent = self.find_silent(silent)
+            return list(silent.values())
 
         def choose_interval() -> float:
-            if self._is_large_cluster() and self._should_list(pending):
-                return LARGE_LIST_POLL_INTERVAL_S
-            return POLL_INTERVAL_S
+            is_expensive = self._is_large_cluster and self._should_list(silent)
+            return LARGE_LIST_POLL_INTERVAL_S if is_expensive else POLL_INTERVAL_S
 
         wait = Wait("kubelets to renew their Leases", RENEWAL_TIMEOUT_S, choose_interval)
-        try:
-            wait_until(wait, poll_pending, clock)
-        except DeadlineError:
-            log.debug("%s kubelets did not renew their Leases", len(pending))
-            return pending
-        return {}
+        with suppress(DeadlineError):
+            wait_until(wait, poll, clock)
+        log.debug("%s kubelets did not renew their Leases", len(silent))
+        return silent
 
+    @property
     def _is_large_cluster(self) -> bool:
         return len(self.baseline) >= LARGE_CLUSTER_NODES
 
     def _should_list(self, names: Collection[str]) -> bool:
-        """Return whether listing all Leases is cheaper than getting those of ``names`` singly."""
-        return not self._is_large_cluster() or len(names) > MAX_SINGLE_READS
+        return len(names) > (MAX_SINGLE_READS if self._is_large_cluster else 1)
 
 
 def watch_heartbeats(kube: Kube) -> HeartbeatWatch:
-    """Read all kubelets' Leases, and return an object that detects which are renewed afterward."""
-    return HeartbeatWatch(kube, list_heartbeats(kube))
+    return HeartbeatWatch(kube, read_heartbeats(kube))
 
 
 def watch_kubelet(kube: Kube, name: str, renewed: str | None = None) -> HeartbeatWatch:
-    """Return an object that detects whether one kubelet renews its Lease.
-
-    By default, the Lease is read now and only later renewals count. To count renewals since an
-    earlier time, pass the result of ``read_renewal`` from that time as ``renewed``. If that is "",
-    the kubelet had no Lease, and creating one counts as a renewal.
-    """
+    """Watch one kubelet from now on, or since ``read_renewal`` returned ``renewed``."""
     if renewed is None:
-        return HeartbeatWatch(kube, get_heartbeat(kube, name))
-    return HeartbeatWatch(kube, restore_heartbeat(name, renewed))
+        renewed = read_renewal(kube, name)
+    return HeartbeatWatch(kube, {name: Heartbeat(renewed)})
 
 
 def find_unresponsive_kubelets(
     kube: Kube, names: Sequence[str], clock: Clock
 ) -> dict[str, Problem]:
-    """Return a problem for each of these nodes whose kubelet has stopped renewing its Lease.
-
-    This takes one request if no kubelet has missed a renewal. Otherwise it waits up to
-    ``RENEWAL_TIMEOUT_S`` for the overdue ones.
-    """
+    """Return the kubelets that have stopped renewing. Only an overdue one is waited for."""
     watch = watch_heartbeats(kube)
-    overdue = find_overdue(watch.baseline, names)
-    if not overdue:
-        return {}
-    return watch.wait(sorted(overdue), clock)
+    overdue = health.find_overdue(watch.baseline, names)
+    return watch.wait(sorted(overdue), clock) if overdue else {}

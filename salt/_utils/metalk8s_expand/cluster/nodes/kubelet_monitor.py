@@ -1,17 +1,13 @@
-"""Determine whether a node's kubelet is alive by watching for a renewal of its Lease.
-
-The Ready condition is not enough: it stays True for a while after the kubelet has died, and a live
-kubelet reports False when its container runtime fails. The age of the Lease is not enough either,
-because the node's clock may be wrong.
-"""
+"""Decide when a kubelet counts as dead."""
 
 from __future__ import annotations
 
 import math
 
 from metalk8s_expand.cluster.nodes import health
+from metalk8s_expand.cluster.nodes.health import LEASE_DURATION_S
 from metalk8s_expand.cluster.nodes.heartbeats import (
-    LEASE_DURATION_S,
+    POLL_INTERVAL_S,
     RENEWAL_TIMEOUT_S,
     read_renewal,
 )
@@ -20,13 +16,12 @@ from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.problems import to_problem
 
-POLL_INTERVAL_S = 1.0
-
 
 class KubeletMonitor:
-    """Detects a dead kubelet by polling its node Lease for renewals.
+    """Measures for how long one kubelet has certainly been silent.
 
-    The monitor remembers for how long the Lease has not changed.
+    A removal acts on that verdict. So unlike a ``HeartbeatWatch``, for which a failed request is
+    only a lack of proof, it does not count the time in which the API may have been down.
     """
 
     def __init__(self, kube: Kube, name: str, clock: Clock) -> None:
@@ -50,7 +45,7 @@ class KubeletMonitor:
             # timeout.
             self._last_poll = -math.inf
             raise
-        self._is_ready = node is not None and not health.find_ready_problems(node)
+        self._is_ready = node is not None and health.is_ready(node)
         now = self._clock.monotonic()
         # A long gap may have been an outage of the API server, in which no kubelet could renew.
         if renewal != self.last_renewal or now - self._last_poll > RENEWAL_TIMEOUT_S:
@@ -63,7 +58,7 @@ class KubeletMonitor:
     @property
     def has_renewed(self) -> bool:
         """Whether the Lease has changed since the first poll."""
-        return self.last_renewal not in ("", self._first_renewal)
+        return health.is_renewal(self._first_renewal or "", self.last_renewal)
 
     def is_dead(self) -> bool:
         """Poll once, and return whether the kubelet counts as dead.

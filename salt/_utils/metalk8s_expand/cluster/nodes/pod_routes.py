@@ -61,7 +61,7 @@ class Peer:
             gateway = canonicalize(sanitize(annotations.get(FLANNEL_PREFIX + key, "")))
         return cls(
             get_name(node_obj),
-            is_ready=not health.find_ready_problems(node_obj),
+            is_ready=health.is_ready(node_obj),
             awaits_test=awaits_pod_test(node_obj),
             gateway=gateway,
             pod_address=pod_address,
@@ -90,6 +90,3 @@ def parse_table(output: object) -> RoutingTable | None:
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
         return None
     return table
-
-
-# The tables of all nodes have the same routes.

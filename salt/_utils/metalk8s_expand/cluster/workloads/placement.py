@@ -116,7 +116,7 @@ def _list_choices(
     pods: Iterable[PodObject], nodes: Sequence[NodeObject]
 ) -> list[tuple[PodObject, list[NodeObject]]]:
     """Pair each Pod with the Nodes that admit it. Pods with equal constraints share one search."""
-    ready_nodes = [node for node in nodes if not health.find_ready_problems(node)]
+    ready_nodes = list(filter(health.is_ready, nodes))
     admitting: dict[str, list[NodeObject]] = {}
     choices = []
     for pod in pods:

@@ -45,7 +45,7 @@ def would_isolate_others(kube: Kube, leaving: Collection[str]) -> bool:
     peers = set(filter(None, map(_parse_name, _list_lines(_read(kube)))))
     if peers.isdisjoint(leaving):
         return False
-    ready = {get_name(node) for node in kube.nodes() if not health.find_ready_problems(node)}
+    ready = health.list_ready_names(kube.nodes())
     # No node is its own peer.
     reachable = len(peers.intersection(ready).difference(leaving)) - 1
     return 2 * reachable < len(peers) - 1

@@ -9,7 +9,7 @@ that are tainted, and their workloads are evicted.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.deployments.metalk8s import releases
@@ -64,58 +64,36 @@ def observe(nodes: Iterable[NodeObject], has_dead_peers: bool = False) -> PodNet
 
     ``has_dead_peers`` says that new nodes will wait for a dead BGP peer.
     """
-    ready = []
-    not_ready = []
-    for node in nodes:
-        if not health.find_ready_problems(node):
-            ready.append(node)
-        elif health.is_deployed(node) or releases.IN_PROGRESS_ANNOTATION in get_annotations(node):
-            not_ready.append(get_name(node))
-    status = _summarize(ready, not_ready)
-    if status and has_dead_peers and not status.counts_unfinished:
-        # This detector ignores the dead nodes, but counts the new ones while they have no routes.
-        return replace(status, counts_unfinished=True, not_ready=frozenset())
-    return status
-
-
-def _summarize(
-    ready_nodes: Iterable[NodeObject], not_ready: Iterable[str] = ()
-) -> PodNetworkStatus | None:
-    """Return which of these Nodes report a working Pod network in their conditions.
-
-    Return None if no Node has the detector's condition, so nothing monitors the network.
-    """
-    nodes = list(ready_nodes)
-    conditions = [condition for condition in map(_find_condition, nodes) if condition]
-    if not conditions:
-        return None
-    connected = set()
+    connected, not_ready, condition_types = set(), set(), set()
     problems: dict[str, Problem] = {}
     for node in nodes:
         name = get_name(node)
-        if not has_network_condition(node):
-            problems[name] = describe_missing_report(name)
-        elif node_problems := find_problems(node):
-            first, *others = node_problems
-            problems[name] = first.extend(*(Hint("; ", other) for other in others))
+        if not health.is_ready(node):
+            if health.is_deployed(node) or releases.IN_PROGRESS_ANNOTATION in get_annotations(node):
+                not_ready.add(name)
+        elif condition := _find_condition(node):
+            condition_types.add(condition["type"])
+            if found := find_problems(node):
+                problems[name] = found[0].extend(*(Hint("; ", other) for other in found[1:]))
+            else:
+                connected.add(name)
         else:
-            connected.add(name)
-    counts_unfinished = any(
-        condition["type"] in releases.CONDITIONS_COUNTING_UNFINISHED for condition in conditions
-    )
+            problems[name] = describe_missing_report(name)
+    if not condition_types:
+        return None
+    counts_unfinished = not condition_types.isdisjoint(releases.CONDITIONS_COUNTING_UNFINISHED)
+    if has_dead_peers and not counts_unfinished:
+        # This detector ignores the dead nodes, but counts the new ones while they have no routes.
+        counts_unfinished, not_ready = True, set()
     return PodNetworkStatus(frozenset(connected), problems, counts_unfinished, frozenset(not_ready))
 
 
 def has_network_condition(node: NodeObject) -> bool:
-    """Return whether the Node has the detector's condition, whatever its status.
-
-    node-problem-detector adds the condition after its first network check.
-    """
+    """Return whether the detector has finished its first check, whatever the result."""
     return _find_condition(node) is not None
 
 
 def describe_missing_report(name: str) -> Problem:
-    """Return a message that node-problem-detector has not reported on this Node's Pod network."""
     return describe_node("pod-network-unreported", name, f"has not reported {ANY_CONDITION} yet")
 
 

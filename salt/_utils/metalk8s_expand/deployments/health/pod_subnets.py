@@ -26,14 +26,11 @@ def are_used(kube: Kube) -> bool:
     return bool(_find_system_pod(kube, f"{NODE_DAEMON_LABEL}=flannel"))
 
 
-def find_missing_subnets(nodes: Iterable[NodeObject]) -> list[Problem]:
-    """Return a problem for each Node without a podCIDR."""
+def find_subnet_problems(node_obj: NodeObject) -> list[Problem]:
+    if get_pod_cidr(node_obj):
+        return []
     message = f"has no podCIDR, so no Pod can start on it; if the Pod network is full, {HINT}"
-    return [
-        describe_node("pod-cidr-missing", get_name(node_obj), message)
-        for node_obj in nodes
-        if not get_pod_cidr(node_obj)
-    ]
+    return [describe_node("pod-cidr-missing", get_name(node_obj), message)]
 
 
 def predict_shortage(

@@ -1,34 +1,38 @@
-"""Verify nodes and the cluster by querying the Kubernetes API, etcd and individual API servers.
+"""What makes a node healthy, and what makes the cluster healthy.
+
+``ClusterView.judge`` is the one verdict on a node. A healthy node has:
+
+1. a Node that is Ready, is not being deleted, and has the declared roles, labels and taints;
+2. a kubelet that renews its Lease;
+3. Ready agents: its network Pod and its API proxy;
+4. Ready static Pods for its roles, an etcd member that is a healthy and up-to-date voter, and an
+   API server that responds and is an endpoint of the ``kubernetes`` Service;
+5. no condition that keeps new Pods away or off the network, and a reachable kubelet port.
+
+A ``Scope`` says what a caller leaves out, and why. A cordon is no fault of a node, and whether
+its Pods really work takes the Pod test.
 
 Each ``find_*_problems`` function returns messages for the operator, and none if the check passes.
-The rules themselves are in ``nodes.health``, ``nodes.member_health`` and ``etcd.quorum``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import replace
-from functools import partial
+from dataclasses import dataclass, field, replace
+from functools import cached_property, partial
 
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.client import Etcd
-from metalk8s_expand.cluster.etcd.members import Member, find_by_node
+from metalk8s_expand.cluster.etcd.members import Member, find_by_node, find_unclaimed
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned
-from metalk8s_expand.cluster.nodes.heartbeats import watch_kubelet
-from metalk8s_expand.cluster.nodes.member_health import (
-    describe_address_change,
-    describe_data_mismatch,
-    describe_panic,
-    find_member_problems,
-    has_panicked,
-)
+from metalk8s_expand.cluster.nodes.heartbeats import HeartbeatWatch, watch_kubelet
+from metalk8s_expand.cluster.nodes.member_health import explain_broken_member, find_member_problems
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses, get_internal_ip
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot
-from metalk8s_expand.deployments.health import pod_network
+from metalk8s_expand.deployments.health import pod_network, pod_subnets
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import DeployError, ExpandError, QuorumError
 from metalk8s_expand.platform.hints import Command, Hint, build_command
@@ -54,72 +58,157 @@ API_SERVER_CODE = "api-server-not-ready"
 KUBELET_CODES = ("node-not-ready", "kubelet-lease-missing", "kubelet-lease-stale")
 
 
-def find_node_problems(
-    cluster: ClusterContext,
-    node: NodeSpec,
-    members: Sequence[Member] | None = None,
-    observed: NodeObject | None = None,
-    restarting_components: Collection[str] = (),
-) -> list[Problem]:
-    """Check that a node is healthy and has the roles, labels and taints of ``node``.
+@dataclass(frozen=True)
+class Scope:
+    """The parts of the verdict that a caller wants."""
 
-    Return a message for each problem. A failed query of etcd or of the node's API server is
-    reported as a problem too.
+    # The labels and taints.
+    declaration: bool = True
+    # This costs a request for each node.
+    agents: bool = True
+    # The static Pods and the API server.
+    control_plane: bool = True
+    # The components whose static Pod has to exist, but need not be Ready yet.
+    restarting: Collection[str] = ()
+    # These two are faults of etcd as a whole.
+    cluster_id: bool = True
+    alarms: bool = True
+    # The conditions and the kubelet's port. A connection can block for seconds, so only a node
+    # without another fault is tried.
+    new_pods: bool = True
+    # Try every Ready node anyway, and also look for the out-of-service taint and a missing podCIDR.
+    is_audit: bool = False
 
-    A caller that verifies many nodes can pass what it has already fetched:
 
-    - With ``members``, etcd's alarms are not reported. The caller must report them once.
-    - With ``observed`` (the Node object), the API proxy and network Pods and the kubelet's port are
-      not checked. The caller must call ``find_node_daemon_problems`` and ``find_kubelet_problems``
-      once for all nodes.
+EVERYTHING = Scope()
+# The step ``verify``. A deployment may kill the controller manager on all masters. The run waits
+# for it once, at the end, so that it does not hold up the next node.
+AFTER_DEPLOYMENT = Scope(restarting=("kube-controller-manager",))
+# A plan, and the wait for the nodes that it has found unhealthy. The step ``register`` corrects
+# labels and taints, and the cluster's checks report on etcd as a whole.
+PLANNING = Scope(declaration=False, agents=False, cluster_id=False, alarms=False)
+# The state ``well``, which compares nothing with the pillar.
+RUNNING = Scope(declaration=False, agents=False, new_pods=False)
+# The end of a run only looks for nodes that have died since they were verified.
+END_OF_RUN = replace(RUNNING, control_plane=False, alarms=False)
+# ``health`` reports all problems at once. It lists the agents of all nodes together, to quote their
+# events, and reports an alarm once.
+AUDIT = Scope(agents=False, alarms=False, is_audit=True)
 
-    ``restarting_components`` names components, such as "kube-scheduler", whose static Pod must
-    exist but need not be Ready yet, because it may still be restarting.
 
-    Raises ConflictError if the Node is terminating, because waiting will not make it healthy.
-    """
-    node_obj = observed or cluster.kube.node(node.name)
-    termination.ensure_not_terminating(node_obj, "verify", node)
-    problems = health.find_node_problems(node, node_obj)
-    if observed is None:
-        problems += find_node_daemon_problems(cluster, [node.name])
-    problems += _find_component_problems(cluster, node, members, restarting_components)
-    if observed or node_obj is None:
+@dataclass
+class ClusterView:
+    """One reading of the cluster. What the snapshot lacks is read if the scope needs it."""
+
+    cluster: ClusterContext
+    snapshot: ClusterSnapshot
+    scope: Scope
+    # From ``heartbeats``. It takes time to see a renewal, so the caller chooses when to watch.
+    silent_kubelets: Mapping[str, Problem] = field(default_factory=dict)
+
+    def judge(
+        self, nodes: Iterable[NodeSpec], others: Iterable[str] = ()
+    ) -> dict[str, list[Problem]]:
+        """Return each node's problems by name, starting with the likely cause of the rest.
+
+        ``others`` names Nodes that are judged without any declaration or role.
+        """
+        observed = self.snapshot.nodes
+        verdicts = {node.name: self._find_faults(node) for node in nodes}
+        verdicts |= {name: health.find_ready_problems(observed[name]) for name in others}
+        ready = {name for name in verdicts if health.is_ready(observed.get(name, {}))}
+        if self.scope.new_pods:
+            tried = [name for name in ready if self.scope.is_audit or not verdicts[name]]
+            for name, problems in _find_obstacles_to_pods(observed, sorted(tried)).items():
+                verdicts[name] += problems
+        for name, problems in verdicts.items():
+            if self.scope.is_audit and health.is_deployed(observed.get(name, {})):
+                problems.extend(self._audit(observed[name]))
+            if silence := self.silent_kubelets.get(name):
+                # The Node is still Ready for a while, and so are its Pods.
+                problems.insert(0 if name in ready else len(problems), silence)
+        return verdicts
+
+    def _find_faults(self, node: NodeSpec) -> list[Problem]:
+        scope, kube = self.scope, self.cluster.kube
+        node_obj = self.snapshot.nodes.get(node.name)
+        if node_obj is None:
+            return health.find_node_problems(node, None)
+        if termination.is_terminating(node_obj):
+            return [termination.explain(node_obj, node)]
+        if scope.declaration:
+            problems = health.find_node_problems(node, node_obj)
+        else:
+            problems = health.find_ready_problems(node_obj)
+        if scope.agents:
+            problems += health.find_agent_problems(list_agents(kube, [node.name]))
+        if scope.control_plane and node.is_control_plane:
+            problems += _find_static_pod_problems(kube, node, scope.restarting)
+        if node.is_etcd:
+            problems += self._find_member_problems(node)
+        if scope.control_plane and node.is_master:
+            problems += _find_serving_problems(self.cluster, node)
+        if problems and scope.new_pods and not scope.is_audit:
+            # The other conditions are not looked at, but this one explains failing Pods.
+            return health.find_pressure(node_obj) + problems
         return problems
-    if problems:
-        return health.find_pressure(node_obj) + problems
-    return find_kubelet_problems([node_obj])[node.name]
+
+    def _find_member_problems(self, node: NodeSpec) -> list[Problem]:
+        members = self._members
+        if isinstance(members, Problem):
+            return [members]
+        alarms = quorum.find_alarm_problems(members) if self.scope.alarms else []
+        return alarms + find_member_problems(node, members, self.scope.cluster_id)
+
+    def _audit(self, node_obj: NodeObject) -> list[Problem]:
+        problems = pod_subnets.find_subnet_problems(node_obj)
+        if problems and not self._uses_subnets:
+            problems = []
+        return problems + health.find_out_of_service_problems(node_obj)
+
+    @cached_property
+    def _members(self) -> Sequence[Member] | Problem:
+        """etcd's members, or why they are unknown."""
+        if self.snapshot.members is not None:
+            return self.snapshot.members
+        if self.snapshot.etcd_error:
+            return to_problem(self.snapshot.etcd_error.message)
+        etcd = self.cluster.connect_etcd()
+        try:
+            return etcd.members() if etcd else to_problem("etcd has no reachable member")
+        except ExpandError as error:
+            return to_problem(error.message)
+
+    @cached_property
+    def _uses_subnets(self) -> bool:
+        return pod_subnets.are_used(self.cluster.kube)
 
 
-def find_local_problems(
-    cluster: ClusterContext, node: NodeSpec, node_obj: NodeObject, members: Sequence[Member] | None
+def _find_static_pod_problems(
+    kube: Kube, node: NodeSpec, restarting: Collection[str]
 ) -> list[Problem]:
-    """Check that a Node is Ready and that its control-plane components are running.
-
-    Unlike ``find_node_problems``, this does not compare labels and taints with the pillar, and does
-    not check that all etcd members report the same cluster ID. etcd's alarms are reported only if
-    ``members`` is None.
-    """
-    problems = health.find_ready_problems(node_obj)
-    problems += _find_component_problems(cluster, node, members, check_cluster_id=False)
-    return health.find_pressure(node_obj) + problems if problems else []
+    pods = kube.list_system_pods(node.name)
+    excused = {f"{component}-{node.name}" for component in restarting} & set(map(get_name, pods))
+    unready = health.find_unready_static_pods(node, pods)
+    return [problem for name in unready if name not in excused for problem in unready[name]]
 
 
-def find_kubelet_problems(nodes: Iterable[NodeObject]) -> dict[str, list[Problem]]:
-    """Check that each Ready node accepts Pods and that its kubelet's port is reachable.
+def _find_serving_problems(cluster: ClusterContext, node: NodeSpec) -> list[Problem]:
+    failures = find_api_server_problems(node.address, cluster.ca_path)
+    return [
+        *(Problem(API_SERVER_CODE, failure.message, node.name) for failure in failures),
+        *health.find_endpoint_problems(node.address, cluster.kube.kubernetes_endpoints()),
+    ]
 
-    A kubelet pushes its status to the API server, so a Node is Ready even if a firewall blocks that
-    port. Return the problems by node name.
-    """
-    problems = {}
-    addresses = {}
-    for node_obj in nodes:
-        if health.find_ready_problems(node_obj):
-            continue
-        name = get_name(node_obj)
-        problems[name] = pod_network.find_scheduling_problems(node_obj)
-        if address := get_internal_ip(node_obj):
-            addresses[name] = address
+
+def _find_obstacles_to_pods(
+    observed: Mapping[str, NodeObject], names: Sequence[str]
+) -> dict[str, list[Problem]]:
+    """A kubelet pushes its status, so its Node is Ready even if a firewall blocks its port."""
+    if not names:
+        return {}
+    problems = {name: pod_network.find_scheduling_problems(observed[name]) for name in names}
+    addresses = {name: address for name in names if (address := get_internal_ip(observed[name]))}
     for name, reason in find_unreachable_kubelets(addresses).items():
         message = (
             f"the API server does not reach the kubelet of {name} at {reason}, so kubectl logs and"
@@ -129,74 +218,116 @@ def find_kubelet_problems(nodes: Iterable[NodeObject]) -> dict[str, list[Problem
     return problems
 
 
-def find_node_daemon_problems(cluster: ClusterContext, names: Sequence[str]) -> list[Problem]:
-    """Check that the Pods that every node needs are Ready on these nodes, using one API request.
-
-    These are the CNI plugin's Pods and the API proxy. Return a message for each problem.
-    """
-    return health.find_node_daemon_problems(list_node_daemon_pods(cluster.kube, names))
-
-
-def list_node_daemon_pods(kube: Kube, names: Sequence[str]) -> list[PodObject]:
+def list_agents(kube: Kube, names: Sequence[str]) -> list[PodObject]:
+    """Return the network Pods and API proxies of these nodes, with one request."""
     query = {"labelSelector": health.NODE_DAEMON_SELECTOR}
     if len(names) == 1:
         query["fieldSelector"] = f"spec.nodeName={names[0]}"
-    selected_names = set(names)
+    selected = set(names)
     pods = kube.pods(SYSTEM_NAMESPACE, query)
-    return [pod for pod in pods if (pod.get("spec") or {}).get("nodeName") in selected_names]
+    return [pod for pod in pods if (pod.get("spec") or {}).get("nodeName") in selected]
 
 
-def find_running_problems(cluster: ClusterContext, name: str) -> list[Problem]:
-    """Check that a Node is Ready and runs the components that its role labels call for.
+def _infer_roles(name: str, node_obj: NodeObject) -> NodeSpec:
+    """Unlike ``manifest.infer_spec``, this needs no SSH annotations."""
+    node_roles = roles.parse_roles(get_labels(node_obj))
+    return NodeSpec(name, "", node_roles, taints=(), address=get_internal_ip(node_obj))
 
-    The node need not be listed in the pillar. Raises ConflictError if the Node is terminating.
+
+def find_node_problems(
+    cluster: ClusterContext,
+    node: NodeSpec | str,
+    scope: Scope = EVERYTHING,
+    watch: HeartbeatWatch | None = None,
+) -> list[Problem]:
+    """Read and judge one node. Given only a name, it is judged by the roles in its labels.
+
+    Raises ConflictError if the Node is terminating, because waiting will not make it healthy.
     """
+    name, declared = (node, None) if isinstance(node, str) else (node.name, node)
     node_obj = cluster.kube.node(name)
-    termination.ensure_not_terminating(node_obj, "verify")
-    if node_obj is None:
-        return [describe_node("node-not-registered", name, "is not registered")]
-    problems = health.find_ready_problems(node_obj)
-    return problems + _find_component_problems(cluster, _build_actual_spec(node_obj))
+    termination.ensure_not_terminating(node_obj, "verify", declared)
+    snapshot = ClusterSnapshot({name: node_obj} if node_obj else {}, members=None)
+    view = ClusterView(cluster, snapshot, scope, watch.find_silent([name]) if watch else {})
+    return view.judge([declared or _infer_roles(name, node_obj or {})])[name]
+
+
+def wait_until_healthy(
+    cluster: ClusterContext,
+    node: NodeSpec,
+    timeout: float,
+    clock: Clock,
+    renewed: str | None = None,
+) -> float:
+    """Return the elapsed seconds. The Lease must be renewed meanwhile, or since ``renewed``."""
+    watch = watch_kubelet(cluster.kube, node.name, renewed)
+    wait = _build_wait("the node to match its declaration", timeout, node.name)
+    return wait_until(wait, partial(find_node_problems, cluster, node, EVERYTHING, watch), clock)
+
+
+def wait_until_running(cluster: ClusterContext, name: str, timeout: float, clock: Clock) -> float:
+    watch = watch_kubelet(cluster.kube, name)
+    wait = _build_wait("the node to become healthy", timeout, name)
+    return wait_until(wait, partial(find_node_problems, cluster, name, RUNNING, watch), clock)
+
+
+def _build_wait(what: str, timeout: float, node_name: str) -> Wait:
+    return Wait(
+        what,
+        timeout,
+        node=node_name,
+        hint=partial(choose_hint, node_name),
+        log=LOG_LOCATION,
+        error=DeployError,
+        code="node-unhealthy",
+    )
+
+
+def choose_hint(name: str, problems: Iterable[Problem]) -> Hint | None:
+    """Return a hint for the first of a node's health problems that has any, or None."""
+    for problem in problems:
+        if problem.code in KUBELET_CODES:
+            return Hint(
+                f"to see why, run as root on {name}: ",
+                Command("journalctl --unit kubelet --lines 30"),
+            )
+        if problem.code == "kubelet-unreachable":
+            return Hint(f"allow TCP 10250 from the control-plane nodes to {name}")
+        if problem.code == "node-rejects-pods":
+            return CONDITION_HINT
+    return None
 
 
 def serves_as_master(cluster: ClusterContext, node_obj: NodeObject) -> bool:
     """Return whether the node's API server takes requests, and a master's other Pods exist."""
-    master = replace(_build_actual_spec(node_obj), roles=(roles.MASTER,))
-    components = health.list_static_pod_components(master)
-    return not _find_component_problems(cluster, master, restarting_components=components)
+    master = replace(_infer_roles(get_name(node_obj), node_obj), roles=(roles.MASTER,))
+    problems = _find_static_pod_problems(cluster.kube, master, health.STATIC_PODS[roles.MASTER])
+    return not problems + _find_serving_problems(cluster, master)
+
+
+def find_unready_essential_pods(kube: Kube, node_obj: NodeObject) -> dict[str, list[Problem]]:
+    """Return the problems of a node's static Pods by name, and under "agents of NODE" the rest."""
+    name = get_name(node_obj)
+    pods = kube.list_system_pods(name)
+    problems = health.find_unready_static_pods(_infer_roles(name, node_obj), pods)
+    if agent_problems := health.find_agent_problems(pods):
+        problems[f"agents of {name}"] = agent_problems
+    return problems
 
 
 def find_unready_control_plane_pods(
     kube: Kube, excluded: Collection[str] = (), unfinished: Collection[str] = ()
 ) -> dict[str, list[Problem]]:
-    """Find essential Pods that are not Ready on the Ready Nodes that have the master role.
+    """Like ``find_unready_essential_pods``, for all Ready masters.
 
-    ``excluded`` names nodes to skip, because the caller checks them itself. Nodes with an
-    ``unfinished`` deployment or removal are skipped while they are cordoned, because they may lack
-    these Pods. The result has the same form as that of ``find_unready_essential_pods``.
+    A node with an ``unfinished`` deployment or removal may lack these Pods while it is cordoned.
     """
     problems = {}
     for node_obj in kube.nodes(roles.format_label_key(roles.MASTER)):
         name = get_name(node_obj)
-        if name in excluded or termination.is_terminating(node_obj):
-            continue
-        if health.find_ready_problems(node_obj) or (name in unfinished and is_cordoned(node_obj)):
-            continue
-        problems.update(find_unready_essential_pods(kube, node_obj))
-    return problems
-
-
-def find_unready_essential_pods(kube: Kube, node_obj: NodeObject) -> dict[str, list[Problem]]:
-    """Find the essential Pods that are not Ready on one node, using one API request.
-
-    These are the static Pods of its roles and the "agents": the API proxy and network Pods. Return
-    the problems by Pod name. The agents share the key "agents of NODE".
-    """
-    name = get_name(node_obj)
-    pods = kube.list_system_pods(name)
-    problems = health.find_unready_static_pods(_build_actual_spec(node_obj), pods)
-    if agent_problems := health.find_node_daemon_problems(pods):
-        problems[f"agents of {name}"] = agent_problems
+        is_excused = name in excluded or (name in unfinished and is_cordoned(node_obj))
+        if health.is_ready(node_obj) and not (is_excused or termination.is_terminating(node_obj)):
+            problems.update(find_unready_essential_pods(kube, node_obj))
     return problems
 
 
@@ -214,11 +345,7 @@ def find_addon_problems(
         nodes = cluster.kube.nodes(infra_label)
     infra_nodes = [node_obj for node_obj in nodes if infra_label in get_labels(node_obj)]
     schedulable = [node_obj for node_obj in infra_nodes if not is_cordoned(node_obj)]
-    down = sum(
-        health.is_deployed(node_obj)
-        for node_obj in schedulable
-        if health.find_ready_problems(node_obj)
-    )
+    down = sum(health.is_deployed(each) and not health.is_ready(each) for each in schedulable)
     deployment = cluster.kube.deployment(SYSTEM_NAMESPACE, COREDNS)
     if deployment is None:
         return [to_problem("the Deployment does not exist")]
@@ -228,43 +355,6 @@ def find_addon_problems(
         return []
     message = f"CoreDNS: {available} of {desired} replicas are available; {required} must be"
     return [Problem("coredns-unavailable", message)]
-
-
-def wait_until_healthy(
-    cluster: ClusterContext,
-    node: NodeSpec,
-    timeout: float,
-    clock: Clock,
-    renewed: str | None = None,
-) -> float:
-    """Wait until the node is healthy and has the roles, labels and taints of ``node``.
-
-    The kubelet must also prove that it is running by renewing its Lease during the wait. If
-    ``renewed``, an earlier renewTime of that Lease, is given, any renewal since then counts.
-
-    Return the elapsed seconds. Raises DeployError with the remaining problems after ``timeout``
-    seconds.
-    """
-    watch = watch_kubelet(cluster.kube, node.name, renewed)
-    return wait_until(
-        _build_wait("the node to match its declaration", timeout, node.name),
-        lambda: find_node_problems(cluster, node) + watch.find_problems(node.name),
-        clock,
-    )
-
-
-def wait_until_running(cluster: ClusterContext, name: str, timeout: float, clock: Clock) -> float:
-    """Wait until a Node is Ready, renews its Lease, and runs the components of its role labels.
-
-    Unlike ``wait_until_healthy``, this compares nothing with the pillar. Return the elapsed
-    seconds. Raises DeployError with the remaining problems after ``timeout`` seconds.
-    """
-    watch = watch_kubelet(cluster.kube, name)
-    return wait_until(
-        _build_wait("the node to become healthy", timeout, name),
-        lambda: find_running_problems(cluster, name) + watch.find_problems(name),
-        clock,
-    )
 
 
 def find_undeclared_without_member(
@@ -298,7 +388,7 @@ def find_members_without_role(
     ]
     addresses = collect_node_addresses({}, etcd_nodes)
     problems = []
-    for member in etcd_members.find_unclaimed(members, addresses) if etcd_nodes else ():
+    for member in find_unclaimed(members, addresses) if etcd_nodes else ():
         name = member.name
         if not name or name in addresses:
             continue
@@ -319,29 +409,17 @@ def find_broken_members(
     nodes: Iterable[NodeSpec],
     declared: Mapping[str, NodeSpec],
 ) -> dict[str, Problem]:
-    """Find the nodes whose etcd member cannot recover and must be replaced.
+    """Explain, by name, which of ``nodes`` have an etcd member that must be replaced.
 
-    That is an unhealthy or unresponsive member whose node has a new address, that runs with another
-    member's data, or that has crashed with a panic. Return a message with the necessary commands
-    for each, by node name.
-
-    Only ``nodes`` are checked, but ``declared`` must contain all nodes in the pillar, because
-    members are matched with nodes by address.
+    ``declared`` must have all nodes of the pillar, because members are matched by address.
     """
-    etcd_nodes = [node for node in nodes if node.is_etcd]
     addresses = collect_node_addresses(declared, snapshot.select_nodes(roles.ETCD))
-    broken = {}
-    for node in etcd_nodes:
-        member = find_by_node(snapshot.members or (), node.name, addresses)
-        if member is None or member.healthy is True:
-            continue
-        if etcd_members.format_peer_url(node.address) not in member.peer_urls:
-            broken[node.name] = describe_address_change(member, node)
-        elif member.responder_id not in (None, member.id):
-            broken[node.name] = describe_data_mismatch(member, node)
-        elif has_panicked(cluster.kube.list_system_pods(node.name), node.name):
-            broken[node.name] = describe_panic(member, node)
-    return broken
+    return {
+        node.name: problem
+        for node in nodes
+        if node.is_etcd and (member := find_by_node(snapshot.members or (), node.name, addresses))
+        if (problem := explain_broken_member(member, node, cluster.kube.list_system_pods))
+    }
 
 
 def ensure_no_alarm(cluster: ClusterContext) -> None:
@@ -375,88 +453,3 @@ def find_etcd_problems(etcd: Etcd, members: Sequence[Member] | None = None) -> l
         except ExpandError as exc:
             return [to_problem(exc.message)]
     return quorum.find_health_problems(members)
-
-
-def choose_hint(name: str, problems: Iterable[Problem]) -> Hint | None:
-    """Return a hint for the first of a node's health problems that has any, or None."""
-    for problem in problems:
-        if problem.code in KUBELET_CODES:
-            return Hint(
-                f"to see why, run as root on {name}: ",
-                Command("journalctl --unit kubelet --lines 30"),
-            )
-        if problem.code == "kubelet-unreachable":
-            return Hint(f"allow TCP 10250 from the control-plane nodes to {name}")
-        if problem.code == "node-rejects-pods":
-            return CONDITION_HINT
-    return None
-
-
-def _build_wait(what: str, timeout: float, node_name: str) -> Wait:
-    return Wait(
-        what,
-        timeout,
-        node=node_name,
-        hint=partial(choose_hint, node_name),
-        log=LOG_LOCATION,
-        error=DeployError,
-        code="node-unhealthy",
-    )
-
-
-def _build_actual_spec(node_obj: NodeObject) -> NodeSpec:
-    """Describe an existing Node as a ``NodeSpec``, from its role labels and reported address.
-
-    This lets the health checks, which take a node's pillar entry, work without such an entry.
-    """
-    return NodeSpec(
-        name=get_name(node_obj),
-        version="",
-        roles=roles.parse_roles(get_labels(node_obj)),
-        taints=(),
-        address=get_internal_ip(node_obj),
-    )
-
-
-def _find_component_problems(
-    cluster: ClusterContext,
-    node: NodeSpec,
-    members: Sequence[Member] | None = None,
-    restarting_components: Collection[str] = (),
-    check_cluster_id: bool = True,
-) -> list[Problem]:
-    """Check the static Pods, the etcd member and the API server that the node's roles call for."""
-    problems: list[Problem] = []
-    if node.is_control_plane:
-        pods = cluster.kube.list_system_pods(node.name)
-        existing_pods = {get_name(pod) for pod in pods}
-        restarting_pods = {f"{component}-{node.name}" for component in restarting_components}
-        tolerated_pods = restarting_pods & existing_pods
-        for pod_name, pod_problems in health.find_unready_static_pods(node, pods).items():
-            if pod_name not in tolerated_pods:
-                problems += pod_problems
-    if node.is_etcd:
-        problems += _find_etcd_member_problems(cluster, node, members, check_cluster_id)
-    if node.is_master:
-        for problem in find_api_server_problems(node.address, cluster.ca_path):
-            problems.append(Problem(API_SERVER_CODE, problem.message, node.name))
-        problems += health.find_endpoint_problems(node.address, cluster.kube.kubernetes_endpoints())
-    return problems
-
-
-def _find_etcd_member_problems(
-    cluster: ClusterContext,
-    node: NodeSpec,
-    members: Sequence[Member] | None,
-    check_cluster_id: bool,
-) -> list[Problem]:
-    if members is not None:
-        return find_member_problems(node, members, check_cluster_id)
-    etcd = cluster.connect_etcd()
-    if etcd is None:
-        return [to_problem("etcd has no reachable member")]
-    try:
-        members = etcd.members()
-    except ExpandError as exc:
-        return [to_problem(exc.message)]
-    return quorum.find_alarm_problems(members) + find_member_problems(node, members)

@@ -74,9 +74,8 @@ def _differ(subnet: str, other: str) -> bool:
 
 
 def _can_be_peer(node_obj: NodeObject) -> bool:
-    return not (
-        health.find_ready_problems(node_obj)
-        or pod_network.find_scheduling_problems(node_obj)
+    return health.is_ready(node_obj) and not (
+        pod_network.find_scheduling_problems(node_obj)
         or is_cordoned(node_obj)
         or awaits_pod_test(node_obj)
         or any(taint.get("effect") == "NoExecute" for taint in get_taints(node_obj))

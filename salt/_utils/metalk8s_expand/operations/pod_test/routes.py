@@ -14,13 +14,15 @@ from functools import cached_property
 
 from metalk8s_expand.cluster import calico
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.nodes import pod_routes
-from metalk8s_expand.cluster.nodes.pod_routes import Peer, RoutingTable
-from metalk8s_expand.platform.clock import Clock, Task
-from metalk8s_expand.platform.console.names import format_names
+from metalk8s_expand.cluster.nodes import health, pod_routes
+from metalk8s_expand.cluster.nodes.pod_routes import BGP_STARTUP_WAIT_S, Peer, RoutingTable
+from metalk8s_expand.deployments.health import verification
+from metalk8s_expand.platform.clock import Clock, Task, collect_problems
+from metalk8s_expand.platform.console.names import format_first_names, format_names
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Command, Hint
-from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.problems import Problem, to_problem
 
 log = logging.getLogger(__name__)
 
@@ -39,6 +41,12 @@ ROUTE_TIMEOUT_S = 60.0
 MAX_CACHE_AGE_S = 15.0
 # Besides the tested node and any one peer, this leaves at least two.
 MAX_CONTROLS = 4
+# Each poll of Calico's start is a Salt job, and holds up the other nodes.
+BGP_POLL_INTERVAL_S = 10.0
+# Each of these costs a request.
+MAX_SUSPECTS = 10
+# A dead peer also delays the readiness of calico-node, by at least 30 seconds.
+READINESS_DELAY_S = 60.0
 MISSING_CODE = "pod-route-missing"
 UNKNOWN_ROUTES = "its routes are unknown, because its minion does not respond"
 
@@ -138,7 +146,7 @@ class RouteCheck:
             advice = (
                 "allow TCP 179 between these nodes on the workload plane, and check their"
                 " calico-node Pods (one blocked peer withholds all routes of a new node for"
-                f" {pod_routes.BGP_STARTUP_WAIT_S:.0f} s, so a later run may name fewer)"
+                f" {BGP_STARTUP_WAIT_S:.0f} s, so a later run may name fewer)"
             )
         return Hint(
             f"{advice}, then run the same command again; to see the routes, run on {name}: ",
@@ -205,6 +213,84 @@ class RouteCheck:
     def _select_family(self) -> str:
         gateway = next((peer.gateway for peer in self._peers.values() if peer.gateway), "")
         return "-6" if ":" in gateway else "-4"
+
+
+class BgpStartup:
+    """Recognizes that a new node has no routes only because Calico is waiting for another node.
+
+    That is no fault of the new node, so the timeouts of its verification start once it is over.
+    """
+
+    def __init__(
+        self,
+        kube: Kube,
+        clock: Clock,
+        routes: RouteCheck,
+        name: str,
+        has_failed: Callable[[str], bool],
+    ) -> None:
+        self._kube = kube
+        self._clock = clock
+        self._routes = routes
+        self._name = name
+        self._has_failed = has_failed
+        # When BIRD has certainly stopped waiting, by the monotonic clock.
+        self._deadline = math.inf
+        self._started_at = self._last_response = clock.monotonic()
+        self._next_poll = -math.inf
+        self._reasons: Sequence[Problem] = ()
+
+    def explain_wait(self, refresh: bool = False) -> Sequence[Problem]:
+        """Return what Calico is waiting for, or nothing if it is not waiting.
+
+        Without ``refresh``, the result can be a few seconds old.
+        """
+        clock = self._clock
+        if clock.monotonic() >= self._deadline:
+            return ()
+        if refresh or clock.monotonic() >= self._next_poll:
+            self._reasons = collect_problems(self._find_reasons)
+            self._next_poll = clock.monotonic() + BGP_POLL_INTERVAL_S
+        # While the API is down, its error is the reason.
+        is_outage_too_long = clock.monotonic() - self._last_response > BGP_STARTUP_WAIT_S
+        return () if is_outage_too_long else self._reasons
+
+    def _find_reasons(self) -> list[Problem]:
+        now = self._clock.monotonic()
+        if not self._routes.need_bgp:
+            peers = []
+        elif self._is_cut_off(self._name):
+            is_early = now - self._started_at < READINESS_DELAY_S
+            peers = self._routes.list_dead_peers(self._name) if is_early else []
+        elif peers := self._find_awaited_peers():
+            self._deadline = min(self._deadline, now + BGP_STARTUP_WAIT_S)
+        self._last_response = now
+        if not peers:
+            return []
+        message = (
+            f"Calico sets up no routes until {format_first_names(peers)} can be reached, or"
+            f" {BGP_STARTUP_WAIT_S:.0f} s have passed"
+        )
+        return [to_problem(message)]
+
+    def _find_awaited_peers(self) -> list[str]:
+        name, routes = self._name, self._routes
+        status = routes.read_status(name)
+        if status.reaches_any_peer:
+            self._deadline = -math.inf
+            return []
+        if dead := routes.list_dead_peers(name):
+            return dead
+        if status.isolated and status.missing:
+            return list(status.isolated)
+        # A lack of routes proves nothing if the peer is still joining, or if no node has any.
+        suspects = [*routes.list_joining_peers(name), *status.isolated]
+        failed = [peer for peer in suspects if self._has_failed(peer)]
+        return failed or list(filter(self._is_cut_off, suspects[:MAX_SUSPECTS]))
+
+    def _is_cut_off(self, name: str) -> bool:
+        """One session makes calico-node Ready, even while it waits for others."""
+        return bool(health.find_agent_problems(verification.list_agents(self._kube, [name])))
 
 
 def describe_missing(name: str, peers: Sequence[str]) -> Problem:

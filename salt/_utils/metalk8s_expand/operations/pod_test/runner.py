@@ -138,6 +138,10 @@ class PodTest:
         # What each node's latest test could not show, through no fault of that node.
         self._gaps: dict[str, list[Problem]] = {}
         self._wait_reasons: dict[str, str] = {}
+        # An expansion records here each node's latest result, which is None if it has passed, and
+        # the nodes that have failed in an earlier run.
+        self.results: dict[str, DeployError | None] = {}
+        self.earlier_failures: set[str] = set()
 
     def test_nodes(
         self, names: Sequence[str], clock: Clock, optional: Container[str] = ()

@@ -15,21 +15,21 @@ from metalk8s_expand.cluster.config.selection import Selection
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import duplicates, prepared_hosts
-from metalk8s_expand.cluster.nodes import health as nodes_health
 from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.cordon import has_failed_pod_test, is_cordoned_by_us
 from metalk8s_expand.cluster.nodes.health import (
+    describe_untested,
     find_cordon_problems,
-    find_ready_problems,
     is_deployed,
     list_added_roles,
+    list_ready_names,
 )
 from metalk8s_expand.cluster.nodes.heartbeats import watch_heartbeats
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.cluster.nodes.presence import Presence
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot
-from metalk8s_expand.deployments.health import pod_subnets, verification
+from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.resolver import resolve_deployment
 from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
     find_unfinished_deployments,
@@ -53,7 +53,7 @@ from metalk8s_expand.operations.status.reader import (
     read_overview,
     read_proxies,
 )
-from metalk8s_expand.operations.status.schema import ApiServersSummary, HealthData
+from metalk8s_expand.operations.status.schema import HealthData
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.names import MAX_FIRST_NAMES, format_first_names
 from metalk8s_expand.platform.documentation import locate_document
@@ -108,7 +108,7 @@ def check_health(
     selected_names = {node.name for node in selected}
     deployed_names = list_deployed_nodes(observed, names)
 
-    ready_names = [name for name in deployed_names if not find_ready_problems(observed[name])]
+    ready_names = list_ready_names(observed[name] for name in deployed_names)
     survey, causes = checks.find_duplicates(ready_names)
     causes += [each for each in survey.problems if checks.is_selected(each.node)]
     # The Node of a returned host has the wrong address or no roles, which needs no other fix.
@@ -118,10 +118,8 @@ def check_health(
     advice = unfinished_removals.index_advice(removals)
     causes += checks.check_cluster(leaving=advice)
     problems = checks.check_shared_pods(selected_names)
-    unfinished = checks.explain_unfinished_deployments(selected, deployed_names)
     staying = [node for node in selected if node.name not in removals or node.name not in observed]
-    problems += checks.check_declared_nodes(staying, unfinished, advice)
-    problems += checks.check_deployed_nodes(deployed_names, advice)
+    problems += checks.check_nodes(staying, deployed_names, advice)
     deployed = [observed[name] for name in deployed_names]
     problems = network_pods.add_problems(problems, cluster.kube, deployed, clock.now())
     problems += _check_other_api_servers(overview, selected_names)
@@ -140,7 +138,7 @@ def check_health(
     failures, untested = (
         checks.run_pod_test(ready_names, progress)
         if probe
-        else ([], [nodes_health.describe_untested(names or ())])
+        else ([], [describe_untested(names or ())])
     )
     # A kubelet that is down explains the problems of its Pods.
     problems = causes + sorted(problems, key=_is_about_kubelet, reverse=True) + failures
@@ -160,6 +158,7 @@ def check_health(
         is_selected = selected_names & {message.node, removals[str(message.node)].intent.new}
         (problems if is_selected else warnings).insert(0, message)
     untested += checks.describe_unchecked_nodes()
+    failed_servers = {each.node for each in problems if each.code == verification.API_SERVER_CODE}
     data: HealthData = {
         "healthy": not problems,
         "nodes": len(settings.nodes),
@@ -169,11 +168,10 @@ def check_health(
         "warning_details": serialize_details(warnings),
         "untested": serialize_texts(untested),
         "untested_details": serialize_details(untested),
-        "overview": overview.as_dict(proxies.outdated),
+        "overview": overview.as_dict(proxies.outdated, failed_servers),
         "certificates": summarize_expiry(certificates, saltenvs),
         "history": list_recent_runs(cluster.opts, MAX_HISTORY_ENTRIES),
     }
-    _correct_api_servers(data["overview"]["api_servers"], problems)
     # An unhealthy etcd member is reported for etcd and for its node.
     if problems := list(dict.fromkeys(problems)):
         missing = [each.name for each in selected if each.name not in observed]
@@ -242,15 +240,11 @@ class _Checks:
             *verification.find_cluster_problems(self.cluster, members),
             *(each for each in missing if self.is_selected(each.node)),
             *verification.find_members_without_role(selected_members, self.observed, declared),
-            *self._find_terminating_nodes(addable),
-        ]
-
-    def _find_terminating_nodes(self, addable: Mapping[str, NodeSpec]) -> list[Problem]:
-        candidates = list(self.observed) if self.names is None else self.names
-        return [
-            termination.explain(self.observed[name], addable.get(name))
-            for name in candidates
-            if termination.is_terminating(self.observed.get(name))
+            *(
+                termination.explain(self.observed[name], addable.get(name))
+                for name in (self.observed if self.names is None else self.names)
+                if termination.is_terminating(self.observed.get(name))
+            ),
         ]
 
     def check_shared_pods(self, selected: set[str]) -> list[Problem]:
@@ -259,70 +253,50 @@ class _Checks:
         restarting_pods = verification.find_unready_control_plane_pods(self.cluster.kube, selected)
         return [*problems, *chain.from_iterable(restarting_pods.values())]
 
-    def explain_unfinished_deployments(
-        self, selected: Sequence[NodeSpec], deployed_names: Collection[str]
-    ) -> Mapping[str, Text]:
-        """Return the selected nodes whose last deployment did not finish, each with an explanation.
-
-        Only nodes in ``deployed_names``, whose kubelet has reported its status, are considered.
-        """
-        deployed = set(deployed_names)
-        nodes = [node for node in selected if node.name in deployed]
-        last_deployments = read_unfinished_deployments(
-            self.cluster, self.journal, [node.name for node in nodes]
-        )
-        return find_unfinished_deployments(self.cluster, nodes, self.observed, last_deployments)
-
-    def check_declared_nodes(
-        self, nodes: Sequence[NodeSpec], unfinished: Mapping[str, Text], advice: Mapping[str, Text]
+    def check_nodes(
+        self, nodes: Sequence[NodeSpec], deployed_names: Sequence[str], advice: Mapping[str, Text]
     ) -> list[Problem]:
-        """Check that each node exists, is healthy and matches the pillar, and return the problems.
+        """Judge ``nodes`` by their declaration, and the other deployed Nodes without one."""
+        cluster, observed = self.cluster, self.observed
+        # ``check_cluster`` reports a terminating Node, and no other hint applies to it.
+        nodes = [node for node in nodes if not termination.is_terminating(observed.get(node.name))]
+        declared = {node.name: node for node in nodes}
+        others = [name for name in deployed_names if name not in declared]
+        deployed = [declared[name] for name in deployed_names if name in declared]
+        last = read_unfinished_deployments(cluster, self.journal, [node.name for node in deployed])
+        unfinished = find_unfinished_deployments(cluster, deployed, observed, last)
+        snapshot = ClusterSnapshot(observed, self.overview.members)
+        view = verification.ClusterView(cluster, snapshot, verification.AUDIT)
+        verdicts = view.judge(nodes, others)
 
-        ``unfinished`` maps the names of nodes with an unfinished deployment to the reason.
-        """
-        members = self.overview.members
         problems: list[Problem] = []
-        for node in nodes:
-            node_obj = self.observed.get(node.name)
+        for name, node in declared.items():
+            node_obj = observed.get(name)
             if node_obj is None:
                 predicate = "is declared and not registered"
-                problems.append(describe_node("node-not-registered", node.name, predicate))
-                continue
-            if termination.is_terminating(node_obj):
-                # It is reported elsewhere, and no other hint applies to it.
+                problems.append(describe_node("node-not-registered", name, predicate))
                 continue
             # This comes first, because it explains the missing labels and Pods.
             if blocker := find_blocker(node, node_obj):
                 problems.append(blocker)
-            problems += verification.find_node_problems(self.cluster, node, members, node_obj)
-            if node.name in unfinished:
+            problems += verdicts[name]
+            if name in unfinished:
                 # A cordon is not worth reporting here: finishing the deployment removes it.
                 lacks_roles = bool(list_added_roles(node, node_obj))
                 command = node.command(redeploy=True) if lacks_roles else node.command()
-                message = join_hints(
-                    [unfinished[node.name], advice.get(node.name) or Hint("finish it: ", command)]
-                )
-                prefix = f"Node {node.name}: "
-                problems.append(Problem("deployment-unfinished", message, node.name, prefix))
+                hint = advice.get(name) or Hint("finish it: ", command)
+                message = join_hints([unfinished[name], hint])
+                problems.append(Problem("deployment-unfinished", message, name, f"Node {name}: "))
             else:
-                problems += find_cordon_problems(node_obj, advice=advice.get(node.name))
-        return problems
-
-    def check_deployed_nodes(
-        self, names: Sequence[str], advice: Mapping[str, Text]
-    ) -> list[Problem]:
-        """Check the kubelets and Pod subnets of these nodes. Undeclared ones must be Ready too."""
-        nodes = [self.observed[name] for name in names]
-        problems = pod_subnets.find_missing_subnets(nodes)
-        if problems and not pod_subnets.are_used(self.cluster.kube):
-            problems = []
-        problems += chain.from_iterable(verification.find_kubelet_problems(nodes).values())
-        for name in names:
-            if name not in self.settings.nodes:
-                problems += find_ready_problems(self.observed[name])
-                if has_failed_pod_test(self.observed[name]):
-                    problems += find_cordon_problems(self.observed[name], False, advice.get(name))
-            problems += nodes_health.find_out_of_service_problems(self.observed[name])
+                problems += find_cordon_problems(node_obj, advice=advice.get(name))
+        for name in others:
+            if name in self.settings.nodes:
+                # Its unfinished removal explains why it is not Ready.
+                problems += [each for each in verdicts[name] if each.code != "node-not-ready"]
+                continue
+            problems += verdicts[name]
+            if has_failed_pod_test(observed[name]):
+                problems += find_cordon_problems(observed[name], False, advice.get(name))
         return problems
 
     def find_minions_without_node(self, known: Collection[str]) -> list[Problem]:
@@ -407,14 +381,6 @@ def _resolve_names(
     return selection.resolve(replace(settings, nodes={**settings.nodes, **undeclared}))
 
 
-def _correct_api_servers(summary: ApiServersSummary, problems: Sequence[Problem]) -> None:
-    """Mark API servers that failed a request as missing, even if they still have an endpoint."""
-    for problem in problems:
-        if problem.code == verification.API_SERVER_CODE and problem.node in summary["answering"]:
-            summary["answering"].remove(problem.node)
-            summary["missing"].append(problem.node)
-
-
 def _find_forgotten_cordons(
     nodes: Sequence[NodeObject], known: Collection[str | None]
 ) -> list[Problem]:
@@ -428,10 +394,7 @@ def _find_forgotten_cordons(
 
 
 def _check_other_api_servers(overview: Overview, already_checked: Collection[str]) -> list[Problem]:
-    """Return a problem for each API server that is missing from the ``kubernetes`` Service.
-
-    The nodes in ``already_checked`` are skipped.
-    """
+    """Return a problem for each API server that is missing from the ``kubernetes`` Service."""
     if isinstance(overview.endpoints, Unknown):
         return [to_problem(f"the state of the API servers is unknown: {overview.endpoints.cause}")]
     other_nodes = [

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
-from typing import TypedDict, cast
+from typing import cast
 
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member
@@ -20,33 +20,20 @@ from metalk8s_expand.operations.status.schema import (
     NodesSummary,
     OverviewData,
 )
-from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
-from metalk8s_expand.platform.kubernetes.types import LabelSelector, NodeObject, PodObject
+from metalk8s_expand.platform.kubernetes.metadata import JsonMapping, get_labels, get_name
+from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
 from metalk8s_expand.platform.problems import serialize_details, serialize_texts
 from metalk8s_expand.platform.sanitize import sanitize_json
 from metalk8s_expand.runs.locking.rules import Lease
 from metalk8s_expand.runs.reports.cluster_state import describe_member
 
-# EndpointSlice objects. They are only passed on to ``health.list_ready_addresses``.
-EndpointSlices = Sequence[Mapping[str, object]]
-
-
-class DeploymentSpec(TypedDict, total=False):
-    replicas: int
-    selector: LabelSelector
-
-
-class DeploymentObject(TypedDict, total=False):
-    """The fields of CoreDNS's Deployment that ``status`` and ``health`` read."""
-
-    spec: DeploymentSpec
+EndpointSlices = Sequence[JsonMapping]
 
 
 @dataclass(frozen=True)
 class Unknown:
-    """Replaces a value that could not be read, such as etcd's members, and gives the cause."""
+    """Replaces a value that could not be read. ``cause`` is the message of the error."""
 
-    # The message of the error that prevented it.
     cause: str
 
 
@@ -54,7 +41,7 @@ class Unknown:
 class Dns:
     """The CoreDNS Deployment and its Pods."""
 
-    deployment: DeploymentObject
+    deployment: JsonMapping
     pods: Sequence[PodObject]
 
 
@@ -77,10 +64,13 @@ class Overview:
         """The etcd members, or None if etcd did not respond."""
         return None if isinstance(self.etcd, Unknown) else list(self.etcd)
 
-    def as_dict(self, outdated_proxies: Collection[str] = ()) -> OverviewData:
+    def as_dict(
+        self, outdated_proxies: Collection[str] = (), failed_servers: Collection[str | None] = ()
+    ) -> OverviewData:
         """Return the JSON form, with all text made safe to print.
 
         ``outdated_proxies`` adds nodes to those whose label says that their proxy is outdated.
+        The API servers of ``failed_servers`` count as missing even if they still have an endpoint.
         """
         stale_proxies = [
             get_name(node)
@@ -90,7 +80,7 @@ class Overview:
         data: OverviewData = {
             "nodes": summarize_nodes(self.nodes),
             "etcd": summarize_etcd(self.etcd),
-            "api_servers": summarize_api_servers(self.nodes, self.endpoints),
+            "api_servers": summarize_api_servers(self.nodes, self.endpoints, failed_servers),
             "dns": summarize_dns(self.dns),
             "proxies_behind": stale_proxies,
             "lock": summarize_lock(self.lock, self.is_holder_alive),
@@ -99,25 +89,16 @@ class Overview:
 
 
 def summarize_nodes(nodes: Iterable[NodeObject]) -> NodesSummary:
-    """Count the Nodes and the Ready ones, overall and by role."""
     overall = NodeCount(total=0, ready=0)
     by_role = {role: NodeCount(total=0, ready=0) for role in roles.KNOWN}
     for node in nodes:
-        is_ready = not health.find_ready_problems(node) and not termination.is_terminating(node)
-        role_counts = [by_role[role] for role in roles.parse_roles(get_labels(node))]
-        for count in (overall, *role_counts):
+        for count in (overall, *(by_role[role] for role in roles.parse_roles(get_labels(node)))):
             count["total"] += 1
-            if is_ready:
-                count["ready"] += 1
-    return {
-        "total": overall["total"],
-        "ready": overall["ready"],
-        "roles": {role: count for role, count in by_role.items() if count["total"]},
-    }
+            count["ready"] += _is_serving(node)
+    return {**overall, "roles": {role: count for role, count in by_role.items() if count["total"]}}
 
 
 def summarize_etcd(members: Sequence[Member] | Unknown) -> EtcdSummary:
-    """Summarize etcd's members, fault tolerance, leader, database size and alarms."""
     if isinstance(members, Unknown):
         return {
             "members": [],
@@ -153,7 +134,9 @@ def summarize_etcd(members: Sequence[Member] | Unknown) -> EtcdSummary:
 
 
 def summarize_api_servers(
-    nodes: Iterable[NodeObject], endpoints: EndpointSlices | Unknown
+    nodes: Iterable[NodeObject],
+    endpoints: EndpointSlices | Unknown,
+    failed: Collection[str | None] = (),
 ) -> ApiServersSummary:
     """Report for each master Node whether it is a ready endpoint of the ``kubernetes`` Service.
 
@@ -167,61 +150,39 @@ def summarize_api_servers(
 
     ready_addresses = set(health.list_ready_addresses({"items": endpoints}))
     for node in masters:
-        if ready_addresses.isdisjoint(list_internal_ips(node)):
-            summary["missing"].append(get_name(node))
-        else:
-            summary["answering"].append(get_name(node))
+        is_missing = ready_addresses.isdisjoint(list_internal_ips(node)) or get_name(node) in failed
+        (summary["missing"] if is_missing else summary["answering"]).append(get_name(node))
     return summary
 
 
 def summarize_dns(dns: Dns | Unknown) -> DnsSummary:
-    """Count the ready and desired CoreDNS Pods, and list the nodes that run the ready ones."""
     if isinstance(dns, Unknown):
         return {"ready": None, "wanted": None, "nodes": [], "unknown": dns.cause}
     ready_pods = [pod for pod in dns.pods if _is_serving(pod)]
     node_names = {str((pod.get("spec") or {}).get("nodeName", "")) for pod in ready_pods}
-    spec = dns.deployment.get("spec") or {}
+    wanted, _ = health.count_replicas(dns.deployment)
     return {
         "ready": len(ready_pods),
-        "wanted": int(spec.get("replicas", 1)),
+        "wanted": wanted,
         "nodes": sorted(node_names),
         "unknown": None,
     }
 
 
-def _is_serving(pod: PodObject) -> bool:
-    """Return whether a Pod is Ready and not being deleted."""
-    return not termination.is_terminating(pod) and not health.find_ready_problems(pod)
+def _is_serving(obj: NodeObject | PodObject) -> bool:
+    return health.is_ready(obj) and not termination.is_terminating(obj)
 
 
 def summarize_lock(lease: Lease | Unknown | None, is_holder_alive: bool) -> LockSummary:
-    """Report whether a run holds the lock, and which one."""
-    if isinstance(lease, Unknown):
-        return _summarize_lock_without_holder(held=None, unknown=lease.cause)
-    if lease is None or not lease.holder:
-        return _summarize_lock_without_holder(held=False, unknown=None)
+    held = lease if isinstance(lease, Lease) and lease.holder else None
     return {
-        "held": True,
-        "run": lease.run,
-        "command": lease.command,
-        "user": lease.user,
-        "host": lease.host,
-        "since": lease.acquired,
-        "renewed": lease.renewed,
-        "alive": is_holder_alive,
-        "unknown": None,
-    }
-
-
-def _summarize_lock_without_holder(held: bool | None, unknown: str | None) -> LockSummary:
-    return {
-        "held": held,
-        "run": None,
-        "command": None,
-        "user": None,
-        "host": None,
-        "since": None,
-        "renewed": None,
-        "alive": None,
-        "unknown": unknown,
+        "held": None if isinstance(lease, Unknown) else held is not None,
+        "run": held.run if held else None,
+        "command": held.command if held else None,
+        "user": held.user if held else None,
+        "host": held.host if held else None,
+        "since": held.acquired if held else None,
+        "renewed": held.renewed if held else None,
+        "alive": is_holder_alive if held else None,
+        "unknown": lease.cause if isinstance(lease, Unknown) else None,
     }

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar, cast
+from typing import TypeVar
 
 from metalk8s_expand.cluster.certificates.collection import collect_certificates
 from metalk8s_expand.cluster.certificates.expiry import CertificatesByNode, SaltenvsByNode
@@ -22,7 +22,7 @@ from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.cluster.nodes.termination import is_terminating
 from metalk8s_expand.deployments.cluster_wide.proxy_update import Proxies, inspect_proxies
 from metalk8s_expand.deployments.health.verification import COREDNS
-from metalk8s_expand.operations.status.overview import DeploymentObject, Dns, Overview, Unknown
+from metalk8s_expand.operations.status.overview import Dns, Overview, Unknown
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ExpandError, UnreachableError
 from metalk8s_expand.platform.kubernetes.client import Kube
@@ -40,11 +40,7 @@ T = TypeVar("T")
 
 
 def read_overview(cluster: ClusterContext, nodes: Sequence[NodeObject], now: float) -> Overview:
-    """Read the state of etcd, the API servers, CoreDNS and the lock's Lease, concurrently.
-
-    The result also includes the given Nodes. A part that cannot be read becomes an ``Unknown``.
-    ``now`` is in seconds since the epoch.
-    """
+    """Read the state of etcd, the API servers, CoreDNS and the lock's Lease, concurrently."""
     kube = cluster.kube
     leases = cluster.leases()
     etcd_client = cluster.connect_etcd()
@@ -87,13 +83,10 @@ def _read_members(etcd: Etcd | None) -> list[Member]:
 
 
 def _read_dns(kube: Kube) -> Dns:
-    """Read the CoreDNS Deployment and the Pods that it selects."""
-    deployment = cast("DeploymentObject | None", kube.deployment(SYSTEM_NAMESPACE, COREDNS))
+    deployment = kube.deployment(SYSTEM_NAMESPACE, COREDNS)
     if deployment is None:
         raise UnreachableError(f"there is no Deployment {COREDNS} in {SYSTEM_NAMESPACE}")
-    spec = deployment.get("spec") or {}
-    selector = spec.get("selector") or {}
-    labels = selector.get("matchLabels")
+    labels = ((deployment.get("spec") or {}).get("selector") or {}).get("matchLabels")
     if not labels:
         raise UnreachableError(f"the selector of the Deployment {COREDNS} has no matchLabels")
     label_selector = ",".join(f"{key}={value}" for key, value in labels.items())
@@ -101,18 +94,13 @@ def _read_dns(kube: Kube) -> Dns:
 
 
 def read_nodes(cluster: ClusterContext) -> dict[str, NodeObject]:
-    """Return all Node objects by name."""
     return {node_obj["metadata"]["name"]: node_obj for node_obj in cluster.kube.nodes()}
 
 
 def list_deployed_nodes(
     observed: Mapping[str, NodeObject], names: Sequence[str] | None = None
 ) -> list[str]:
-    """Return the names of the Nodes whose kubelet has ever reported, except those being deleted.
-
-    It does not matter whether the pillar declares them. If ``names`` is given, only those Nodes are
-    considered.
-    """
+    """Return the Nodes, declared or not, whose kubelet has reported and that are not deleted."""
     selected = set(observed if names is None else names)
     return [
         name
@@ -122,12 +110,11 @@ def list_deployed_nodes(
 
 
 def get_saltenvs(observed: Mapping[str, NodeObject]) -> SaltenvsByNode:
-    """Return the saltenv of each Node that has a version label."""
-    saltenvs = {}
-    for name, node_obj in observed.items():
-        if version := get_labels(node_obj).get(VERSION_LABEL):
-            saltenvs[name] = format_saltenv(version)
-    return saltenvs
+    return {
+        name: format_saltenv(version)
+        for name, node_obj in observed.items()
+        if (version := get_labels(node_obj).get(VERSION_LABEL))
+    }
 
 
 def read_certificates(

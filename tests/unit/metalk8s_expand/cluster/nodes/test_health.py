@@ -140,3 +140,32 @@ def test_unready_member_of_etcd_node_is_a_problem(
     profile: str, members: list[Member], count: int
 ) -> None:
     assert len(find_member_problems(node(profile), members)) == count
+
+
+def beat(seconds: float, duration: float = 40.0) -> health.Heartbeat:
+    return health.Heartbeat(f"at {seconds}", seconds, duration)
+
+
+@pytest.mark.parametrize(
+    ("age", "duration", "late"),
+    [(0, 40, False), (10, 40, False), (15, 40, False), (16, 40, True), (16, 80, False)],
+)
+def test_kubelet_is_late_after_a_missed_renewal(age: float, duration: float, late: bool) -> None:
+    beats = {"a": beat(1000), "b": beat(1000 - age, duration)}
+    assert health.find_overdue(beats, ["a", "b"]) == ({"b"} if late else set())
+
+
+def test_kubelet_without_lease_is_late() -> None:
+    assert health.find_overdue({}, ["a"]) == {"a"}
+    assert health.find_overdue({"a": beat(1)}, []) == set()
+
+
+def test_every_changed_lease_is_a_renewal_whatever_its_time() -> None:
+    """The clock of a node may be set back."""
+    first = {"a": beat(10), "b": beat(10), "c": beat(10)}
+    now = {"a": beat(5), "b": beat(10), "d": beat(1)}
+    silent = health.find_silent_kubelets(first, now, ["a", "b", "c", "d", "e"])
+    assert list(silent) == ["b", "c", "e"]
+    assert silent["b"].text.startswith("Node b is not Ready")
+    assert silent["b"].text.endswith("last at at 10")
+    assert "no Lease" in silent["c"].text

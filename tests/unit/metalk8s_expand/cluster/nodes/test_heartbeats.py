@@ -1,20 +1,27 @@
-"""Test waiting for kubelets to renew their Leases after a baseline reading."""
+"""Test reading the kubelets' Leases, and waiting for their renewal."""
 
 from __future__ import annotations
+
+from typing import Any
+
+import pytest
 
 from metalk8s_expand.cluster.nodes.heartbeats import (
     LARGE_CLUSTER_NODES,
     LEASES_PATH,
     RENEWAL_TIMEOUT_S,
     find_unresponsive_kubelets,
+    read_heartbeats,
     watch_heartbeats,
     watch_kubelet,
 )
 from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
 from tests.fakes.clock import FakeClock
 from tests.fakes.kube import FakeKube
 from tests.fakes.nodes import infra
 
+RENEWED = "2026-11-29T02:40:08.250000Z"
 OLD, NEW = "2026-11-29T02:40:00.000000Z", "2026-11-29T02:40:30.000000Z"
 
 
@@ -87,3 +94,42 @@ def test_overdue_kubelet_in_large_cluster_is_polled_without_listing(clock: FakeC
     kube.fail = asked.append
     assert list(find_unresponsive_kubelets(kube, [*names, "b"], clock)) == ["b"]
     assert (asked.count(f"GET {LEASES_PATH}"), set(asked[1:])) == (1, {f"GET {LEASES_PATH}/b"})
+
+
+def test_renewals_are_read_by_node() -> None:
+    kube = FakeKube()
+    kube.put_lease("w-1", RENEWED)
+    kube.put_lease("w-2", "2026-11-29T02:40:10.000000Z")
+    beats = read_heartbeats(kube)
+    assert beats["w-1"].renewed == RENEWED
+    assert beats["w-2"].seconds - beats["w-1"].seconds == 1.75
+    assert beats["w-1"].duration == 40.0
+    assert read_heartbeats(kube, ["w-1"]) == {"w-1": beats["w-1"]}
+    assert read_heartbeats(kube, ["w-9"]) == {}
+
+
+@pytest.mark.parametrize("spec", [{}, None, {"renewTime": None}, {"renewTime": "soon"}])
+def test_lease_without_renewal_is_no_heartbeat(spec: Any) -> None:
+    kube = FakeKube()
+    kube.put(LEASES_PATH, {"metadata": {"name": "w-1"}, "spec": spec})
+    assert read_heartbeats(kube) == read_heartbeats(kube, ["w-1"]) == {}
+
+
+@pytest.mark.parametrize(
+    ("cause", "words"), [(FORBIDDEN, "expand-rbac.yaml.j2"), (None, "check the log")]
+)
+def test_missing_permission_has_a_specific_hint(cause: str | None, words: str) -> None:
+    def refuse(request: str) -> None:
+        hint = None if cause == FORBIDDEN else "check the log"
+        raise UnreachableError("leases is forbidden", cause=cause, hint=hint)
+
+    kube = FakeKube()
+    kube.fail = refuse
+    for ask in (
+        lambda: read_heartbeats(kube),
+        lambda: read_heartbeats(kube, ["w-1"]),
+    ):
+        with pytest.raises(UnreachableError, match="leases is forbidden") as error:
+            ask()
+        assert words in str(error.value.hint)
+        assert error.value.cause == cause

@@ -3,7 +3,7 @@
 import mock
 import pytest
 
-from metalk8s_expand.operations.expansion.verify.early_test import EarlyTest
+from metalk8s_expand.operations.expansion.verify.pod_verification import EarlyTest
 from metalk8s_expand.platform.errors import UnreachableError
 from tests.simulation.cluster import Cluster
 

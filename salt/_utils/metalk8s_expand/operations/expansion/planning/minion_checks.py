@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Mapping, Sequence
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
@@ -17,7 +17,6 @@ from metalk8s_expand.operations.preflight.cluster_checks import (
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import ExpandError, UnreachableError
 from metalk8s_expand.platform.hints import Command, Hint, Text, build_command, join_hints
-from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
 from metalk8s_expand.platform.salt.blackout import BLACKOUT_CODE, advise_on_blackout
@@ -80,30 +79,25 @@ def describe_unresponsive_minions(
     prepared = prepared_hosts.read(cluster, snapshot.nodes, unresponsive)
     # The usual advice, to run expand, would add a prepared host, or cancel a removal.
     others = [name for name in unresponsive if name not in {*prepared, *plan.removals}]
-    advice = _list_hints(settings, others, snapshot.nodes.values()) if others else []
+    advice = _list_hints(settings, others, snapshot.nodes) if others else []
     if prepared:
-        advice.append(_advise_on_prepared_hosts(list(prepared)[:MAX_MINIONS_PER_HINT]))
+        hosts = ",".join(list(prepared)[:MAX_MINIONS_PER_HINT])
+        start = "start the prepared hosts and their minions, or give up those that are off: "
+        advice.append(Hint(start, build_command("remove_node", hosts, force=True)))
     names = format_first_names(unresponsive)
     message = join_hints([f"these minions do not respond, {impact}: {names}", *advice])
     return [*warnings, to_problem(message)]
 
 
-def _advise_on_prepared_hosts(names: Sequence[str]) -> Hint:
-    return Hint(
-        "start the prepared hosts and their minions, or give up those that are off: ",
-        build_command("remove_node", ",".join(names), force=True),
-    )
-
-
 def _list_hints(
-    settings: Settings, unresponsive: Sequence[str], node_objects: Iterable[NodeObject]
+    settings: Settings, unresponsive: Sequence[str], observed: Mapping[str, NodeObject]
 ) -> list[Text | Problem]:
     """Return hints for the operator on how to reconnect or remove each unresponsive minion."""
-    terminating = {get_name(obj): obj for obj in node_objects if termination.is_terminating(obj)}
+    terminating = {name for name in unresponsive if termination.is_terminating(observed.get(name))}
     active = [name for name in unresponsive if name not in terminating]
     hints: list[Text | Problem] = list(format_minion_hints(settings.nodes, active))
     for name in unresponsive[:MAX_MINIONS_PER_HINT]:
         if name in terminating:
-            hints.append(termination.explain(terminating[name], settings.nodes.get(name)))
+            hints.append(termination.explain(observed[name], settings.nodes.get(name)))
     hints.append(Hint("delete the key of a host that is gone: ", Command("salt-key --delete NAME")))
     return hints

@@ -5,12 +5,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.etcd.members import Member
-from metalk8s_expand.cluster.nodes import health, termination
+from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_deployment
 from metalk8s_expand.cluster.nodes.heartbeats import find_unresponsive_kubelets
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
@@ -18,11 +16,11 @@ from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.deployments.health import verification, versions
 from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.planning.repair_rules import (
-    HostState,
     LastDeployment,
+    advise_on_repair,
+    advise_on_unreachable_host,
     explain_unfinished_deployment,
     find_redeploy_reason,
-    format_repair_hint,
     list_deployed_files,
 )
 from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis
@@ -103,117 +101,56 @@ def diagnose_nodes(
     """
     if not nodes:
         return {}
-    node_objects, members = snapshot.nodes, snapshot.members
-    ready = [node.name for node in nodes if not health.find_ready_problems(node_objects[node.name])]
-    unresponsive_kubelets = find_unresponsive_kubelets(cluster.kube, ready, clock) if ready else {}
+    ready = health.list_ready_names(snapshot.nodes[node.name] for node in nodes)
+    silent_kubelets = find_unresponsive_kubelets(cluster.kube, ready, clock) if ready else {}
+    view = verification.ClusterView(cluster, snapshot, verification.PLANNING, silent_kubelets)
     # A host without a running kubelet may have been reinstalled. Deploying it would install the
     # minion too, so its minion is not checked.
-    running = [name for name in ready if name not in unresponsive_kubelets]
+    running = [name for name in ready if name not in silent_kubelets]
     # Pinging the minions is the slowest part, so the other checks run concurrently.
     with ThreadPoolExecutor(1) as executor:
-        future = executor.submit(find_component_problems, cluster, nodes, node_objects, members)
-        unreachable_minions = find_unreachable_minions(cluster.minions(), running)
-        problems = future.result()
-    for name, problem in unresponsive_kubelets.items():
-        problems[name].insert(0, problem)
+        future = executor.submit(view.judge, nodes)
+        silent_minions = find_unreachable_minions(cluster.minions(), running)
+        verdicts = future.result()
 
-    unfinished = find_unfinished_deployments(cluster, nodes, node_objects, last_deployments)
-    unhealthy = [node for node in nodes if problems[node.name] or node.name in unreachable_minions]
-    log.debug(
-        "of %d deployed nodes, %d are unhealthy and %d have an unfinished deployment",
-        len(nodes),
-        len(unhealthy),
-        len(unfinished),
-    )
+    unfinished = find_unfinished_deployments(cluster, nodes, snapshot.nodes, last_deployments)
+    unhealthy = [node for node in nodes if verdicts[node.name] or node.name in silent_minions]
+    log.debug("%d nodes: %d unhealthy, %d unfinished", len(nodes), len(unhealthy), len(unfinished))
     # A node with an unfinished deployment is deployed again, whatever its host contains.
-    hosts = _inspect_hosts(
-        cluster, settings, [node for node in unhealthy if node.name not in unfinished]
-    )
+    files = {
+        each.name: list_deployed_files(each) for each in unhealthy if each.name not in unfinished
+    }
+    hosts = find_missing_files(cluster, settings, files) if files else {}
 
-    conditions = {}
-    for node in nodes:
-        condition = NodeDiagnosis(
-            problems=tuple(problems[node.name]),
-            reconnect_reason=unreachable_minions.get(node.name),
-            deploy_reason=unfinished.get(node.name),
-        )
-        if node.name in hosts:
-            condition = _add_host_diagnosis(cluster, node, condition, hosts[node.name], members)
-        if condition.reconnect_reason is Silence.BLACKOUT:
+    def diagnose(node: NodeSpec) -> NodeDiagnosis:
+        problems, host = verdicts[node.name], hosts.get(node.name)
+        deploy_reason = unfinished.get(node.name)
+        hint: Text | None = None
+        if isinstance(host, UnreachableError):
+            if problems:
+                problems.append(to_problem(f"its host is unreachable over SSH: {host.message}"))
+                hint = advise_on_unreachable_host(node, host.hint)
+        elif host is not None:
+            traits = get_installer(cluster, node).traits
+            deploy_reason = find_redeploy_reason(node, host, snapshot.members, traits)
+            if problems and not deploy_reason:
+                hint = advise_on_repair(node, snapshot.members)
+                if problems[0].code == "node-rejects-pods":
+                    # A new deployment would not help.
+                    hint = verification.CONDITION_HINT
+        reconnect_reason = silent_minions.get(node.name)
+        if reconnect_reason is Silence.BLACKOUT:
             # A restart would not end it, and it may be deliberate.
-            blackout = Problem(BLACKOUT_CODE, Silence.BLACKOUT.value, node.name)
-            condition = replace(
-                condition,
-                problems=(*condition.problems, blackout),
-                reconnect_reason=None,
-                hint=condition.hint or advise_on_blackout([node.name]),
-            )
-        conditions[node.name] = condition
-    return conditions
+            problems.append(Problem(BLACKOUT_CODE, Silence.BLACKOUT.value, node.name))
+            reconnect_reason, hint = None, hint or advise_on_blackout([node.name])
+        return NodeDiagnosis(
+            problems=tuple(problems),
+            reconnect_reason=reconnect_reason,
+            deploy_reason=deploy_reason,
+            hint=hint,
+        )
 
-
-def _inspect_hosts(
-    cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
-) -> dict[str, HostState]:
-    """Check over SSH whether these hosts still have the files that their deployment wrote."""
-    if not nodes:
-        return {}
-    expected_files = {node.name: list_deployed_files(node) for node in nodes}
-    hosts = {}
-    for name, response in find_missing_files(cluster, settings, expected_files).items():
-        if isinstance(response, UnreachableError):
-            hosts[name] = HostState(connection_error=response.message, hint=response.hint)
-        else:
-            hosts[name] = HostState(missing_files=response)
-    return hosts
-
-
-def _add_host_diagnosis(
-    cluster: ClusterContext,
-    node: NodeSpec,
-    condition: NodeDiagnosis,
-    host: HostState,
-    members: Sequence[Member] | None,
-) -> NodeDiagnosis:
-    """Return ``condition``, extended with what the SSH check of an unhealthy node's host has found.
-
-    If a new deployment would restore what the node has lost, ``deploy_reason`` is set. Otherwise, a
-    node that has problems gets a hint that tells the operator how to repair it.
-    """
-    traits = get_installer(cluster, node).traits
-    if deploy_reason := find_redeploy_reason(node, host, members, traits):
-        return replace(condition, deploy_reason=deploy_reason)
-    if not condition.problems:
-        return condition
-    problems = condition.problems
-    if host.connection_error:
-        problems += (to_problem(f"its host is unreachable over SSH: {host.connection_error}"),)
-    elif problems[0].code == "node-rejects-pods":
-        # A new deployment would not help.
-        return replace(condition, hint=verification.CONDITION_HINT)
-    return replace(condition, problems=problems, hint=format_repair_hint(node, host, members))
-
-
-def find_component_problems(
-    cluster: ClusterContext,
-    nodes: Sequence[NodeSpec],
-    node_objects: Mapping[str, NodeObject],
-    members: Sequence[Member] | None,
-) -> dict[str, list[Problem]]:
-    """Return the problems of the components that run on each node, by node name.
-
-    Labels and taints that differ from the pillar are left out, because the ``register`` step
-    corrects them. So are problems of the etcd cluster as a whole, which the cluster checks report.
-    """
-    problems = {}
-    for node in nodes:
-        node_obj = node_objects[node.name]
-        if termination.is_terminating(node_obj):
-            problems[node.name] = [termination.explain(node_obj, node)]
-            continue
-        problems[node.name] = verification.find_local_problems(cluster, node, node_obj, members)
-    otherwise_healthy = [node_objects[node.name] for node in nodes if not problems[node.name]]
-    return problems | verification.find_kubelet_problems(otherwise_healthy)
+    return {node.name: diagnose(node) for node in nodes}
 
 
 def find_interrupted_upgrades(

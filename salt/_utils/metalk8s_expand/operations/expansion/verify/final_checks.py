@@ -6,20 +6,19 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from metalk8s_expand.cluster import coredns
-from metalk8s_expand.cluster.nodes import health, termination
+from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.heartbeats import RENEWAL_TIMEOUT_S, find_unresponsive_kubelets
-from metalk8s_expand.cluster.nodes.member_health import find_member_problems
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.cluster.snapshot import ClusterSnapshot, read_snapshot
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.expansion.verify import pod_verification
 from metalk8s_expand.operations.expansion.verify.node_verification import VERIFY_TIMEOUT_S
-from metalk8s_expand.operations.expansion.verify.recovery import POLL_INTERVAL_S
+from metalk8s_expand.operations.expansion.verify.recovery import POLL_INTERVAL_S, read_snapshot_for
 from metalk8s_expand.platform.clock import Wait, wait_until
 from metalk8s_expand.platform.errors import ConflictError, DeadlineError, DeployError, ExpandError
 from metalk8s_expand.platform.hints import Hint
+from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.blackout import BLACKOUT_CODE, advise_on_blackout
 from metalk8s_expand.platform.salt.minions import Silence, find_unreachable_minions
@@ -46,7 +45,7 @@ def run_final_checks(
         if expansion.deferred_work.has_restarted_dns:
             _wait_for_dns_rollout(run)
         is_due = verification.COREDNS in run.journal.record.pending_checks
-        problems = wait_for_addons(run) if is_due else []
+        problems = _wait_for_addons(run) if is_due else []
         if expansion.deferred_work.has_restarted_dns:
             with expansion.attempt("the check of CoreDNS's nodes"):
                 expansion.notes += coredns.find_shared_node(run.cluster.kube)
@@ -66,11 +65,16 @@ def fail_lost_nodes(expansion: Expansion, plan: Plan) -> None:
     errors: dict[str, ExpandError] = {}
 
     def find_problems() -> list[Problem]:
-        snapshot = read_snapshot(run.cluster, None if any(node.is_etcd for node in nodes) else ())
+        snapshot = read_snapshot_for(run, nodes)
+        view = verification.ClusterView(run.cluster, snapshot, verification.END_OF_RUN)
+        verdicts = view.judge(nodes)
         errors.clear()
         for node in nodes:
-            if error := _explain_loss(snapshot, node, silent.get(node.name)):
-                errors[node.name] = error
+            name = node.name
+            if error := _explain_loss(
+                node, snapshot.nodes.get(name), verdicts[name], silent.get(name)
+            ):
+                errors[name] = error
         # A restarted API server or an election can make a node look unhealthy for a moment.
         return [
             error.as_problem
@@ -103,9 +107,11 @@ def fail_lost_nodes(expansion: Expansion, plan: Plan) -> None:
 
 
 def _explain_loss(
-    snapshot: ClusterSnapshot, node: NodeSpec, silence: Problem | None
+    node: NodeSpec,
+    node_obj: NodeObject | None,
+    problems: Sequence[Problem],
+    silence: Problem | None,
 ) -> ExpandError | None:
-    node_obj = snapshot.nodes.get(node.name)
     if node_obj is None:
         return ConflictError(
             "cannot add the node: its Node was deleted during the run",
@@ -114,8 +120,9 @@ def _explain_loss(
         )
     if termination.is_terminating(node_obj):
         return termination.build_error(node_obj, "add", node)
-    problems = [silence] if silence else health.find_ready_problems(node_obj)
-    problems += find_member_problems(node, snapshot.members or ())
+    if silence:
+        # It says more than the Ready condition.
+        problems = [silence, *(each for each in problems if each.code != "node-not-ready")]
     if not problems:
         return None
     hint = Hint("check that its host is running, and then: ", node.command())
@@ -143,7 +150,7 @@ def _wait_for_dns_rollout(run: RunContext) -> None:
         _wait_with_notice(run, wait, lambda: coredns.find_rollout_problems(kube))
 
 
-def wait_for_addons(run: RunContext) -> list[Problem]:
+def _wait_for_addons(run: RunContext) -> list[Problem]:
     """Wait for CoreDNS to have its replicas. Return the problems that remain after the timeout."""
     cluster = run.cluster
     wait = Wait("CoreDNS to be available", VERIFY_TIMEOUT_S)

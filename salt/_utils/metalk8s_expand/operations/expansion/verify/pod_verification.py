@@ -11,7 +11,7 @@ its second test has none. The annotation also records a failure, which only a pa
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from functools import partial
 
@@ -22,15 +22,14 @@ from metalk8s_expand.cluster.nodes.cordon import (
     has_failed_pod_test,
 )
 from metalk8s_expand.cluster.nodes.health import build_test_command, describe_untested
-from metalk8s_expand.deployments.health import pod_subnets
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.expansion import cordons
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.expansion.rollback import describe_final_state
 from metalk8s_expand.operations.expansion.verify import network_pods
-from metalk8s_expand.operations.expansion.verify.early_test import EarlyTest
 from metalk8s_expand.operations.pod_test.runner import NodeTest, is_node_at_fault
-from metalk8s_expand.platform.clock import Task, Wait, poll_problems, retry, run_task
+from metalk8s_expand.platform.clock import Clock, Task, Wait, retry, run_task
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.hints import Command, Hint, join_hints
@@ -39,33 +38,59 @@ from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.steps import StepName
 
-# The controller manager assigns a subnet within a second, unless it is restarting.
-SUBNET_TIMEOUT_S = 60.0
+# A test that had a longer head start may have failed only because the network was not up yet.
+MAX_HEAD_START_S = 10.0
+# A test that passed with a longer head start is repeated, because the node may have broken since.
+MAX_PASS_AGE_S = 60.0
+# Each check whether the test can start takes several requests.
+START_POLL_INTERVAL_S = 1.0
 
 
-def wait_for_subnet(expansion: Expansion, name: str) -> Task[None]:
-    """Wait for the podCIDR, if one is needed. Raise DeployError on timeout."""
-    kube = expansion.run.cluster.kube
+class EarlyTest:
+    """A test that may start while the Pod network's monitor has yet to report.
 
-    def find_problems() -> list[Problem]:
-        node_obj = kube.node(name) if expansion.uses_pod_subnets else None
-        return pod_subnets.find_missing_subnets([node_obj] if node_obj else [])
+    Both wait for new Pods on the node, and neither needs the other. The caller must ``close`` it.
+    """
 
-    wait = Wait(
-        "the node to get a subnet for its Pods",
-        SUBNET_TIMEOUT_S,
-        hint=RETRY_HINT,
-        error=DeployError,
-        code="pod-cidr-missing",
-    )
-    try:
-        yield from poll_problems(wait, find_problems, expansion.run.clock)
-    except DeployError as error:
-        codes = [problem.code for problem in error.problems if isinstance(problem, Problem)]
-        if error.code not in codes:
-            # The API is down, which says nothing about the subnet. The next check waits for it.
+    def __init__(self, create_test: Callable[[], NodeTest], clock: Clock) -> None:
+        self._create_test = create_test
+        self._clock = clock
+        self._test: NodeTest | None = None
+        self._started_at = self._due_at = 0.0
+        self._has_finished = False
+        self._error: DeployError | None = None
+
+    def advance(self, can_start: Callable[[], bool]) -> None:
+        """Give the test a turn, if one is due."""
+        if self._has_finished or self._clock.monotonic() < self._due_at:
             return
-        raise
+        if self._test is None:
+            if not can_start():
+                self._due_at = self._clock.monotonic() + START_POLL_INTERVAL_S
+                return
+            self._test = self._create_test()
+            self._started_at = self._clock.monotonic()
+        try:
+            pause = next(self._test)
+        except StopIteration as stop:
+            self._has_finished = True
+            self._error = stop.value
+        else:
+            self._due_at = self._clock.monotonic() + pause
+
+    def finish(self) -> NodeTest:
+        """Return the result, from a new test if this one has not started or started too early."""
+        if self._test is not None:
+            head_start_s = self._clock.monotonic() - self._started_at
+            error = self._error if self._has_finished else (yield from self._test)
+            if head_start_s <= (MAX_HEAD_START_S if error else MAX_PASS_AGE_S):
+                return error
+        return (yield from self._create_test())
+
+    def close(self) -> None:
+        """Delete the Pods of an unfinished test."""
+        if self._test is not None:
+            self._test.close()
 
 
 def start_peer_during(expansion: Expansion, name: str, deployment: Task[None]) -> Task[None]:
@@ -82,15 +107,19 @@ def start_peer_during(expansion: Expansion, name: str, deployment: Task[None]) -
 
 
 def verify_pods(
-    expansion: Expansion, name: str, early: EarlyTest, notice: WaitNotice
+    expansion: Expansion, node: NodeSpec, early: EarlyTest, notice: WaitNotice
 ) -> Task[None]:
     """Test a deployed node. If it is at fault, cordon it and raise DeployError."""
+    name = node.name
     if expansion.options.probe is not False:
         for pause in _record_result(expansion, name, early):
             notice.update(expansion.pod_test.describe_wait(name))
             yield pause
-    error = expansion.pod_test_results.get(name)
-    if error and _must_hold(expansion, name, error) and not _may_restore_dns(expansion, name):
+    error = expansion.pod_test.results.get(name)
+    # CoreDNS may be waiting for this node, which then cannot pass while it is cordoned.
+    is_infra = roles.INFRA in node.roles
+    may_restore_dns = is_infra and name in expansion.pod_test.blocked_by_dns
+    if error and _must_hold(expansion, name, error) and not may_restore_dns:
         yield from _hold(expansion, name)
         raise _build_failure(expansion, name, error, is_held=True)
     if not _needs_second_test(expansion, name):
@@ -104,23 +133,17 @@ def run_test(expansion: Expansion, name: str) -> NodeTest:
 
 
 def _record_result(expansion: Expansion, name: str, early: EarlyTest) -> Task[None]:
-    expansion.pod_test_results[name] = yield from early.finish()
-    if expansion.pod_test_results[name] is None:
+    expansion.pod_test.results[name] = yield from early.finish()
+    if expansion.pod_test.results[name] is None:
         expansion.run.progress(name, StepName.VERIFY, expansion.pod_test.describe_pass(name))
 
 
 def _is_optional(expansion: Expansion, name: str) -> bool:
-    return not expansion.options.probe and name not in expansion.earlier_pod_test_failures
+    return not expansion.options.probe and name not in expansion.pod_test.earlier_failures
 
 
 def _must_hold(expansion: Expansion, name: str, error: DeployError) -> bool:
-    return is_node_at_fault(error) or name in expansion.earlier_pod_test_failures
-
-
-def _may_restore_dns(expansion: Expansion, name: str) -> bool:
-    """Return whether CoreDNS may be waiting for this node, which then cannot pass cordoned."""
-    is_infra = roles.INFRA in expansion.plans[name].node.roles
-    return is_infra and name in expansion.pod_test.blocked_by_dns
+    return is_node_at_fault(error) or name in expansion.pod_test.earlier_failures
 
 
 def _build_failure(
@@ -155,7 +178,7 @@ def build_replacement_command(expansion: Expansion, **overrides: object) -> Comm
 
 
 def _needs_second_test(expansion: Expansion, name: str) -> bool:
-    error = expansion.pod_test_results.get(name)
+    error = expansion.pod_test.results.get(name)
     return error is not None and bool(error.retry or expansion.options.probe)
 
 
@@ -167,7 +190,7 @@ def verify_remaining_nodes(expansion: Expansion, plan: Plan, names: Sequence[str
     run = expansion.run
     repeated = {
         name
-        for name in expansion.pod_test_results
+        for name in expansion.pod_test.results
         if name not in expansion.errors and _needs_second_test(expansion, name)
     }
     selected = sorted(repeated)
@@ -180,7 +203,7 @@ def verify_remaining_nodes(expansion: Expansion, plan: Plan, names: Sequence[str
     expansion.pod_test.start_new_round()
     optional = {name for name in selected if _is_optional(expansion, name)}
     results = expansion.pod_test.test_nodes(selected, run.stoppable_clock, optional)
-    expansion.pod_test_results.update(results)
+    expansion.pod_test.results.update(results)
     expansion.pod_test.announce_passed(run.progress, results)
     for name, error in results.items():
         if error is None:
@@ -204,7 +227,7 @@ def verify_remaining_nodes(expansion: Expansion, plan: Plan, names: Sequence[str
 def _select_other_nodes(expansion: Expansion, plan: Plan, names: Sequence[str] | None) -> list[str]:
     """Return the selected nodes that are healthy and schedulable, and have not been tested."""
     candidates = {*plan.unchanged, *(node_plan.name for node_plan in plan.nodes)}
-    candidates -= {*expansion.errors, *expansion.skipped, *expansion.pod_test_results}
+    candidates -= {*expansion.errors, *expansion.skipped, *expansion.pod_test.results}
     cordoned = {get_name(node_obj) for node_obj in expansion.run.cluster.kube.cordoned_nodes()}
     for name in sorted(candidates & cordoned):
         message = "is cordoned, so probe=True runs no Pod there"
@@ -215,13 +238,13 @@ def _select_other_nodes(expansion: Expansion, plan: Plan, names: Sequence[str] |
 
 def list_untested(expansion: Expansion, plan: Plan) -> list[Problem]:
     """Return the report's entries for the tests that did not run or were inconclusive."""
-    if not expansion.pod_test_results:
+    if not expansion.pod_test.results:
         # A failed node may have no Node.
         nodes = plan.without({*expansion.errors, *expansion.skipped}).nodes
         note = describe_untested([each.name for each in nodes])
         return [] if expansion.options.probe or plan.is_empty else [note]
     names_by_reason: dict[Hint, list[str]] = {}
-    for name, error in expansion.pod_test_results.items():
+    for name, error in expansion.pod_test.results.items():
         if error and not is_node_at_fault(error):
             names_by_reason.setdefault(join_hints([error.summary, error.hint]), []).append(name)
     untested = expansion.pod_test.list_gaps()
@@ -236,14 +259,14 @@ def list_untested(expansion: Expansion, plan: Plan) -> list[Problem]:
 def mark_pending(expansion: Expansion, name: str) -> Task[None]:
     """Record on the Node that it has to be tested, without overwriting a failure."""
     yield from _read_earlier_failure(expansion, name)
-    if name not in expansion.earlier_pod_test_failures:
+    if name not in expansion.pod_test.earlier_failures:
         yield from _annotate(expansion, name, "true")
 
 
 def _read_earlier_failure(expansion: Expansion, name: str) -> Task[None]:
     def read() -> None:
         if has_failed_pod_test(expansion.run.cluster.kube.node(name) or {}):
-            expansion.earlier_pod_test_failures.add(name)
+            expansion.pod_test.earlier_failures.add(name)
 
     if expansion.plans[name].is_deployed:
         wait = Wait("the API to return the Node", cordons.WRITE_TIMEOUT_S, hint=RETRY_HINT)

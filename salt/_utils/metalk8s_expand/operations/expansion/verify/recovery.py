@@ -6,12 +6,11 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 
 from metalk8s_expand.cluster.nodes import termination
-from metalk8s_expand.cluster.nodes.heartbeat_rules import find_stale
+from metalk8s_expand.cluster.nodes.health import find_stale
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.cluster.snapshot import read_snapshot
+from metalk8s_expand.cluster.snapshot import ClusterSnapshot, read_snapshot
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.operations.expansion.operation import Expansion
-from metalk8s_expand.operations.expansion.planning.node_diagnosis import find_component_problems
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.expansion.planning.repair_rules import advise_on_missing_member
 from metalk8s_expand.operations.expansion.scheduling.scheduler import skip_if_stopped
@@ -20,13 +19,18 @@ from metalk8s_expand.operations.expansion.verify.node_verification import VERIFY
 from metalk8s_expand.platform.clock import Wait, wait_until
 from metalk8s_expand.platform.errors import DeadlineError, DeployError, raise_if_error
 from metalk8s_expand.platform.hints import Hint, join_hints
-from metalk8s_expand.platform.problems import Problem, describe_node, to_problem
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.reports.report import StepResult
 from metalk8s_expand.runs.steps import StepName
 
 POLL_INTERVAL_S = 2.0
+
+
+def read_snapshot_for(run: RunContext, nodes: Sequence[NodeSpec]) -> ClusterSnapshot:
+    """Query etcd only if one of these nodes has a member."""
+    return read_snapshot(run.cluster, None if any(node.is_etcd for node in nodes) else ())
 
 
 def find_unready_pods(run: RunContext, plan: Plan) -> set[str]:
@@ -164,30 +168,22 @@ class _RecoveryMonitor:
     def _check_nodes(self) -> None:
         expansion = self._expansion
         cluster = expansion.run.cluster
-        snapshot = read_snapshot(cluster, None if any(node.is_etcd for node in self._nodes) else ())
+        snapshot = read_snapshot_for(expansion.run, self._nodes)
         raise_if_error(snapshot.etcd_error)
-        node_objects, members = snapshot.nodes, snapshot.members
-        registered = [node for node in self._nodes if node.name in node_objects]
-        problems: dict[str, list[Problem]] = {
-            node.name: [describe_node("node-not-registered", node.name, "is not registered")]
-            for node in self._nodes
-        }
-        problems.update(find_component_problems(cluster, registered, node_objects, members))
-        unresponsive_kubelets = expansion.heartbeats.find_unrenewed_leases(
-            [node.name for node in registered]
-        )
-        for name, problem in unresponsive_kubelets.items():
-            problems[name].append(problem)
+        registered = [node for node in self._nodes if node.name in snapshot.nodes]
+        silent = expansion.heartbeats.find_silent([node.name for node in registered])
+        view = verification.ClusterView(cluster, snapshot, verification.PLANNING, silent)
+        problems = view.judge(self._nodes)
 
         unhealthy = [node for node in self._nodes if problems[node.name]]
         self._unrecoverable.update(
             verification.find_broken_members(cluster, snapshot, unhealthy, expansion.settings.nodes)
         )
         for node in registered:
-            node_obj = node_objects[node.name]
+            node_obj = snapshot.nodes[node.name]
             if termination.is_terminating(node_obj):
                 self._unrecoverable[node.name] = termination.explain(node_obj, node)
-            elif hint := advise_on_missing_member(node, members):
+            elif hint := advise_on_missing_member(node, snapshot.members):
                 self._member_hints[node.name] = hint
         self.node_problems.update(problems)
 
@@ -197,9 +193,6 @@ class _RecoveryMonitor:
         problems_by_pod = verification.find_unready_control_plane_pods(
             run.cluster.kube, self._expansion.errors, run.journal.record.unfinished
         )
-        self.pod_problems = []
-        for pod, problems in problems_by_pod.items():
-            if pod not in self._ignored_pods:
-                self.pod_problems += problems
-        unready = set(problems_by_pod).difference(self._ignored_pods)
-        run.journal.update_checks(due=unready, passed=_list_pending_pods(run))
+        unready = [pod for pod in problems_by_pod if pod not in self._ignored_pods]
+        self.pod_problems = [problem for pod in unready for problem in problems_by_pod[pod]]
+        run.journal.update_checks(due=set(unready), passed=_list_pending_pods(run))
