@@ -23,16 +23,13 @@ class ConflictingNode:
 
     name: str
     ready: bool = True
-    # Whether the pillar declares a node with this name.
     declared: bool = False
-    # Whether it is the bootstrap node.
     bootstrap: bool = False
     # The Node object, if it is being deleted.
     terminating: NodeObject | None = None
 
     @classmethod
     def from_node(cls, node_obj: NodeObject, declared_names: Collection[str]) -> ConflictingNode:
-        """Describe a Node object. ``declared_names`` are the names of all nodes in the pillar."""
         return cls(
             name=get_name(node_obj),
             ready=health.is_ready(node_obj),
@@ -43,11 +40,7 @@ class ConflictingNode:
 
     @property
     def may_be_replaced(self) -> bool:
-        """Whether this Node may be a dead one whose address a new host has taken over.
-
-        This is true if it is not Ready or is being deleted, unless it is the bootstrap node or is
-        still listed in the pillar.
-        """
+        """Whether this Node may be a dead one whose address a new host has taken over."""
         if self.bootstrap or self.declared:
             return False
         return not self.ready or self.terminating is not None
@@ -56,8 +49,7 @@ class ConflictingNode:
 def build_rename_hint(node: NodeSpec, existing: ConflictingNode, has_moved: bool = False) -> Text:
     """Say what to do if the new node's host is already in the cluster as ``existing``.
 
-    A node cannot be renamed in place, so the usual hint is to remove it and add it again.
-    ``has_moved`` means that the host's address has changed since it joined as ``existing``.
+    ``has_moved`` means that the host's address has changed since it joined.
     """
     if existing.bootstrap:
         return f"{existing.name} is the bootstrap node: correct the address of {node.name}"
@@ -71,7 +63,7 @@ def build_rename_hint(node: NodeSpec, existing: ConflictingNode, has_moved: bool
             node.command(),
         )
     if existing.terminating:
-        return Hint(termination.explain(existing.terminating), "; then run: ", node.command())
+        return build_replacement_hint(node, existing)
     return Hint(
         f"a node cannot be renamed in place, so remove {existing.name} first: ",
         chain_commands(build_command("remove_node", existing.name), node.command()),

@@ -27,9 +27,7 @@ METALK8S_MANAGER = "OpenAPI-Generator"
 
 
 def is_cordoned(node_obj: NodeObject) -> bool:
-    """Return whether the Node is marked unschedulable."""
-    spec = node_obj.get("spec") or {}
-    return spec.get("unschedulable") is True
+    return (node_obj.get("spec") or {}).get("unschedulable") is True
 
 
 def has_our_cordon_mark(node_obj: NodeObject) -> bool:
@@ -82,19 +80,15 @@ def describe_external_cordon(node_obj: NodeObject) -> str | None:
     """
     if not is_cordoned(node_obj) or is_cordoned_by_us(node_obj):
         return None
-    descriptions = []
-    for manager, timestamp in sorted(_find_other_managers(node_obj).items()):
-        if not manager:
-            continue
-        description = _describe_manager(manager)
-        if timestamp:
-            description += f" at {timestamp}"
-        descriptions.append(description)
+    descriptions = [
+        _describe_manager(manager) + (f" at {timestamp}" if timestamp else "")
+        for manager, timestamp in sorted(_find_other_managers(node_obj).items())
+        if manager
+    ]
     return " and ".join(descriptions) or "another client"
 
 
 def _describe_manager(manager: str) -> str:
-    """Return a readable name for a field manager, such as "kubectl cordon" for "kubectl-cordon"."""
     if manager == METALK8S_MANAGER:
         return "MetalK8s's deployment"
     if manager.partition("-")[0] == "kubectl":
@@ -104,10 +98,7 @@ def _describe_manager(manager: str) -> str:
 
 
 def _find_other_managers(node_obj: NodeObject) -> dict[str, str]:
-    """Map each manager of ``spec.unschedulable``, except this project, to its last write time.
-
-    One manager may have several entries in managedFields.
-    """
+    """Map each manager of ``spec.unschedulable``, except this project, to its last write."""
     managers = {}
     for entry in get_metadata(node_obj).get("managedFields") or ():
         manager = sanitize(entry.get("manager") or "")

@@ -44,10 +44,6 @@ class Owner(NamedTuple):
 
 
 def select_pods_to_evict(pods: Iterable[PodObject]) -> list[PodObject]:
-    """Return the Pods that a drain must evict.
-
-    Mirror Pods are left out, and so are DaemonSet Pods unless they have succeeded or failed.
-    """
     return [pod for pod in pods if _must_be_evicted(pod)]
 
 
@@ -63,18 +59,14 @@ def will_be_replaced(pod: PodObject) -> bool:
 
 
 def _must_be_evicted(pod: PodObject) -> bool:
-    annotations = get_annotations(pod)
-    if MIRROR_ANNOTATION in annotations:
-        return False
-    return not _is_active_daemon(pod)
+    return MIRROR_ANNOTATION not in get_annotations(pod) and not _is_active_daemon(pod)
 
 
 def _is_active_daemon(pod: PodObject) -> bool:
-    return _get_controller_kind(pod) == "DaemonSet" and not has_finished(pod)
+    return (find_controller(pod) or {}).get("kind") == "DaemonSet" and not has_finished(pod)
 
 
 def list_claims(pod: PodObject) -> list[Claim]:
-    """Return the PersistentVolumeClaims of a Pod, including those of ephemeral volumes."""
     metadata = get_metadata(pod)
     namespace = metadata.get("namespace", "")
     claims = []
@@ -90,7 +82,6 @@ def list_claims(pod: PodObject) -> list[Claim]:
 
 
 def format_pod_name(pod: PodObject) -> str:
-    """Return ``namespace/name``."""
     metadata = get_metadata(pod)
     return f"{metadata.get('namespace', '')}/{metadata.get('name', '')}"
 
@@ -135,18 +126,10 @@ def tolerates_cordon(pod: PodObject) -> bool:
 
 
 def has_finished(pod: PodObject) -> bool:
-    status = pod.get("status") or {}
-    return status.get("phase") in FINISHED_PHASES
-
-
-def _get_controller_kind(pod: PodObject) -> str | None:
-    controller = find_controller(pod)
-    return controller.get("kind") if controller else None
+    return (pod.get("status") or {}).get("phase") in FINISHED_PHASES
 
 
 def find_controller(pod: PodObject) -> OwnerReference | None:
     """Return the owner that would recreate the Pod, if there is one."""
-    for owner in get_metadata(pod).get("ownerReferences") or ():
-        if owner.get("controller"):
-            return owner
-    return None
+    references = get_metadata(pod).get("ownerReferences") or ()
+    return next((owner for owner in references if owner.get("controller")), None)

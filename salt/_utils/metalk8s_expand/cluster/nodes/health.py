@@ -106,7 +106,6 @@ def get_kubelet_version(node_obj: NodeObject) -> str:
 
 
 def get_machine_id(node_obj: NodeObject) -> str:
-    """Return the machine ID that the Node's kubelet reports, or an empty string."""
     return get_nested_string(node_obj, "status", "nodeInfo", "machineID") or ""
 
 
@@ -218,17 +217,15 @@ def find_blocking_conditions(
 
 
 def find_pressure(node_obj: NodeObject) -> list[Problem]:
-    """Check whether the Node's kubelet reports a shortage that keeps new Pods off it."""
     return find_blocking_conditions(node_obj, PRESSURE_ADVICE)
 
 
 def find_cordon_problems(
     node_obj: NodeObject, declared: bool = True, advice: Text | None = None
 ) -> list[Problem]:
-    """Return a message if the Node is cordoned, saying who cordoned it and what to run next.
+    """Say who has cordoned the Node, if anyone, and what to run next.
 
-    ``declared`` says whether the node is in the pillar. ``advice`` is that of an unfinished removal
-    or replacement in which the node takes part.
+    ``advice`` is that of an unfinished removal or replacement in which the node takes part.
     """
     if not is_cordoned(node_obj):
         return []

@@ -30,7 +30,7 @@ from metalk8s_expand.platform.kubernetes.metadata import (
     get_taints,
     get_uid,
 )
-from metalk8s_expand.platform.kubernetes.types import NodeObject, NodeObjectSpec, TaintData
+from metalk8s_expand.platform.kubernetes.types import NodeObject, TaintData
 from metalk8s_expand.platform.sanitize import sanitize
 
 VERSION_LABEL = "metalk8s.scality.com/version"
@@ -77,11 +77,10 @@ _ROLE_TAINTS = frozenset((taint.key, taint.effect) for taint in roles.build_tain
 
 @dataclass(frozen=True)
 class OwnedFields:
-    """The custom labels and taints that this project has previously set on one Node.
+    """The custom labels and taints that this project has set on one Node.
 
-    They are recorded so that they can be removed from the Node once they are removed from the
-    pillar, without touching labels and taints that others have set. The fields that this project
-    always manages, such as role labels, are not recorded.
+    They are removed once they are no longer declared, unlike those that others have set. The fields
+    that this project always manages, such as role labels, are not recorded.
     """
 
     # Label keys.
@@ -91,10 +90,7 @@ class OwnedFields:
     uid: str = ""
 
     def restrict_to(self, node_obj: NodeObject) -> OwnedFields:
-        """Return ``self`` if it was recorded for this Node, or else an empty ``OwnedFields``.
-
-        The labels and taints may have been recorded for a deleted Node that had the same name.
-        """
+        """Return nothing if the record is that of a deleted Node with the same name."""
         is_same_node = get_uid(node_obj) == self.uid if self.uid else is_created_by_us(node_obj)
         return self if is_same_node else NOTHING_OWNED
 
@@ -121,10 +117,7 @@ class Change:
 
 
 def build_manifest(node: NodeSpec) -> NodeObject:
-    """Build a node's Node manifest, with the same fields as MetalK8s's template for new Nodes.
-
-    These are the name, labels, taints and SSH annotations. kubectl accepts it as YAML or JSON.
-    """
+    """Return the fields of MetalK8s's template for new Nodes."""
     node_obj: NodeObject = {
         "apiVersion": "v1",
         "kind": "Node",
@@ -149,16 +142,12 @@ def build_new_node_object(node: NodeSpec, is_proxy_stale: bool = False) -> NodeO
     """
     node_obj = build_manifest(node)
     metadata = node_obj["metadata"]
-    metadata["annotations"][OWNED_ANNOTATION] = "true"
-    metadata["annotations"][CORDON_ANNOTATION] = "true"
-    metadata["annotations"][ATTACH_DETACH_ANNOTATION] = "true"
-    metadata["labels"][EXCLUDE_DISRUPTION_LABEL] = ""
-    metadata["labels"][HOSTNAME_LABEL] = node.name
+    marks = (OWNED_ANNOTATION, CORDON_ANNOTATION, ATTACH_DETACH_ANNOTATION)
+    metadata["annotations"] |= dict.fromkeys(marks, "true")
+    metadata["labels"] |= {EXCLUDE_DISRUPTION_LABEL: "", HOSTNAME_LABEL: node.name}
     if is_proxy_stale:
         metadata["labels"][STALE_PROXY_LABEL] = "true"
-    spec: NodeObjectSpec = {"unschedulable": True}
-    spec.update(node_obj.get("spec", {}))
-    node_obj["spec"] = spec
+    node_obj["spec"] = {"unschedulable": True, **node_obj.get("spec", {})}
     return node_obj
 
 
@@ -174,7 +163,6 @@ def is_routine_label(key: str, value: str) -> bool:
 
 
 def build_desired_labels(node: NodeSpec) -> dict[str, str]:
-    """Return the version label, the role labels and the custom labels of a declared node."""
     role_labels = dict.fromkeys(roles.format_label_keys(node.roles), "")
     return {VERSION_LABEL: node.version, **role_labels, **node.labels}
 
@@ -182,11 +170,7 @@ def build_desired_labels(node: NodeSpec) -> dict[str, str]:
 def find_drift(
     node: NodeSpec, node_obj: NodeObject, owned: OwnedFields = NOTHING_OWNED
 ) -> tuple[Change, ...]:
-    """Return the labels, annotations and taints in which a Node differs from the desired ``node``.
-
-    Fields that others have set are ignored. ``owned`` lists the custom labels and taints that this
-    project set earlier, which count as differences if ``node`` no longer has them.
-    """
+    """Return the labels, annotations and taints that a registration would change."""
     owned = owned.restrict_to(node_obj)
     changes = []
     annotations = get_annotations(node_obj)
@@ -205,11 +189,7 @@ def build_merge_patch(
     owned: OwnedFields = NOTHING_OWNED,
     is_proxy_stale: bool = False,
 ) -> dict[str, Any] | None:
-    """Build a JSON merge patch that gives a Node the annotations and labels of ``node``.
-
-    Return None if it already has them. Labels in ``owned``, which this project set earlier, are
-    removed if ``node`` no longer has them.
-    """
+    """Return the JSON merge patch for the annotations and labels, or None if they are right."""
     metadata = {}
     if annotations := _diff_annotations(node, node_obj):
         metadata["annotations"] = annotations
@@ -224,10 +204,7 @@ def build_merge_patch(
 def build_taints_patch(
     node: NodeSpec, node_obj: NodeObject, owned: OwnedFields = NOTHING_OWNED
 ) -> list[dict[str, Any]] | None:
-    """Build a JSON Patch that gives a Node the taints of ``node``. Return None if it has them.
-
-    Taints that others have set are kept. Those in ``owned``, which this project set earlier, are
-    removed if ``node`` no longer has them.
+    """Return the JSON Patch for the taints, or None if they are right.
 
     Taints are one atomic list that controllers also write to. The patch therefore first tests that
     the list is unchanged, where null means that the Node has no taints.
@@ -339,7 +316,6 @@ def list_kept_annotations(node: NodeSpec, node_obj: NodeObject) -> list[str]:
 
 
 def _diff_annotations(node: NodeSpec, node_obj: NodeObject) -> _Updates:
-    """Return the SSH annotations to change on the Node. A value of None removes the annotation."""
     updates = _compare_annotations(node, node_obj)
     for key in list_kept_annotations(node, node_obj) if updates else ():
         del updates[key]
@@ -371,10 +347,7 @@ def _compare_annotations(node: NodeSpec, node_obj: NodeObject) -> _Updates:
 def _diff_mapping(
     current: Mapping[str, str], desired: Mapping[str, str], removable: frozenset[str]
 ) -> _Updates:
-    """Return the changes that make ``current`` contain ``desired``, in the form of a merge patch.
-
-    A key that is not in ``desired`` is deleted (mapped to None) only if it is in ``removable``.
-    """
+    """Return a merge patch. Of the keys that are not desired, it deletes the ``removable``."""
     updates: _Updates = {key: value for key, value in desired.items() if current.get(key) != value}
     for key in sorted(removable):
         if key in current and key not in desired:
@@ -383,23 +356,20 @@ def _diff_mapping(
 
 
 def _diff_taints(node: NodeSpec, node_obj: NodeObject, owned: OwnedFields) -> list[Change]:
-    """Return the taints to add, change or remove, among those that this project manages."""
     desired = _index_declared_taints(node)
-    current = {}
-    for taint in get_taints(node_obj):
-        if _is_owned_taint(taint, desired, owned):
-            current[_identify_taint(taint)] = taint.get("value") or ""
-    changes = []
-    for identity in current | desired:
-        if current.get(identity) != desired.get(identity):
-            key, effect = identity
-            path = f"spec.taints[{key}:{effect}]"
-            changes.append(Change(path, current.get(identity), desired.get(identity)))
-    return changes
+    current = {
+        _identify_taint(taint): taint.get("value") or ""
+        for taint in get_taints(node_obj)
+        if _is_owned_taint(taint, desired, owned)
+    }
+    return [
+        Change(f"spec.taints[{':'.join(identity)}]", current.get(identity), desired.get(identity))
+        for identity in current | desired
+        if current.get(identity) != desired.get(identity)
+    ]
 
 
 def _index_declared_taints(node: NodeSpec) -> dict[TaintIdentity, str]:
-    """Map the key and effect of each declared taint to its value."""
     return {(taint.key, taint.effect): taint.value for taint in node.taints}
 
 

@@ -47,12 +47,10 @@ def get_calico_subnet(node_obj: NodeObject) -> str:
 
 def get_internal_ip(node_obj: NodeObject) -> str:
     """Return the Node's primary InternalIP, or "" if its kubelet has not reported one yet."""
-    addresses = list_internal_ips(node_obj)
-    return addresses[0] if addresses else ""
+    return next(iter(list_internal_ips(node_obj)), "")
 
 
 def get_pod_cidr(node_obj: NodeObject) -> str:
-    """Return the Node's Pod subnet, or an empty string if none is assigned."""
     return (node_obj.get("spec") or {}).get("podCIDR") or ""
 
 

@@ -65,7 +65,6 @@ def format_label_keys(roles: Iterable[str]) -> tuple[str, ...]:
 
 
 def build_taints(roles: Iterable[str]) -> tuple[Taint, ...]:
-    """Return a NoSchedule taint for each role. Its key is the role's label key."""
     return tuple(Taint(format_label_key(role)) for role in roles)
 
 
@@ -84,11 +83,7 @@ def subtract_core_roles(roles: Collection[str], others: Collection[str]) -> tupl
 
 
 def is_core_role_key(key: object) -> bool:
-    """Return whether a label or taint key is ``node-role.kubernetes.io/ROLE`` for a core role.
-
-    The core roles are bootstrap, master, etcd, infra and node, and this project manages their
-    labels and taints. Other keys, such as ``node-role.kubernetes.io/gpu``, are left to the user.
-    """
+    """Other label and taint keys, such as ``node-role.kubernetes.io/gpu``, are the user's."""
     return key in _CORE_KEYS
 
 

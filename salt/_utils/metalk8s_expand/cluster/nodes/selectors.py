@@ -20,7 +20,6 @@ COMPARISONS = {"Gt": operator.gt, "Lt": operator.lt}
 
 
 def matches_any_term(node: NodeObject, terms: Iterable[NodeSelectorTerm]) -> bool:
-    """Return whether the Node matches at least one of a NodeSelector's terms."""
     return any(_matches_term(node, term) for term in terms)
 
 
@@ -62,17 +61,14 @@ def compare_numbers(left: str, operator_name: str, right: str) -> bool:
 
 
 def _matches_term(node: NodeObject, term: NodeSelectorTerm) -> bool:
-    """Return whether the Node meets all of a term's requirements. An empty term matches no Node."""
-    results = []
-    for requirement in term.get("matchExpressions") or ():
-        results.append(_satisfies(get_labels(node), requirement))
-    for requirement in term.get("matchFields") or ():
-        results.append(_satisfies({"metadata.name": get_name(node)}, requirement))
+    """An empty term matches no Node."""
+    labels, fields = get_labels(node), {"metadata.name": get_name(node)}
+    results = [_satisfies(labels, each) for each in term.get("matchExpressions") or ()]
+    results += [_satisfies(fields, each) for each in term.get("matchFields") or ()]
     return bool(results) and all(results)
 
 
 def _satisfies(attributes: Mapping[str, str], requirement: NodeSelectorRequirement) -> bool:
-    """Evaluate one requirement against a Node's labels or fields."""
     actual = attributes.get(requirement["key"])
     values = requirement.get("values") or []
     operator_name = requirement["operator"]
@@ -88,16 +84,12 @@ def _satisfies(attributes: Mapping[str, str], requirement: NodeSelectorRequireme
 
 
 def _is_tolerated(taint: TaintData, tolerations: Iterable[Toleration]) -> bool:
-    key = taint.get("key")
-    effect = taint.get("effect")
-    if effect == "PreferNoSchedule":
-        return True
-    for toleration in tolerations:
-        matches_key = toleration.get("key") in (None, "", key)
-        matches_effect = toleration.get("effect") in (None, "", effect)
-        if matches_key and matches_effect and _matches_value(toleration, taint.get("value", "")):
-            return True
-    return False
+    return taint.get("effect") == "PreferNoSchedule" or any(
+        toleration.get("key") in (None, "", taint.get("key"))
+        and toleration.get("effect") in (None, "", taint.get("effect"))
+        and _matches_value(toleration, taint.get("value", ""))
+        for toleration in tolerations
+    )
 
 
 def _matches_value(toleration: Toleration, taint_value: str) -> bool:

@@ -29,10 +29,7 @@ class SshSpec:
 
 @dataclass(frozen=True)
 class NodeSpec:
-    """The desired state of one node: its version, roles, taints, labels and how to reach it.
-
-    The operator declares these values in the pillar or as arguments of the runner ``add_node``.
-    """
+    """The desired state of one node, from the pillar or from the arguments of ``add_node``."""
 
     name: str
     # The MetalK8s version, which selects the saltenv that deploys the node.
@@ -44,7 +41,6 @@ class NodeSpec:
     ssh: SshSpec = field(default_factory=lambda: SshSpec(""))
     # The node's IP address on the control-plane network.
     address: str = ""
-    # The name of the node's profile, if it has one.
     profile: str | None = None
     # The ``add_node`` arguments that declared the node. Empty if the pillar declares it.
     arguments: Mapping[str, object] = field(default_factory=dict, compare=False)
@@ -66,11 +62,7 @@ class NodeSpec:
         return MASTER in self.roles
 
     def command(self, **options: object) -> Command:
-        """Return the ``salt-run`` command that adds or repairs this node, for error messages.
-
-        That is ``expand NAME`` for a node in the pillar. For any other node, it is ``add_node``
-        with the original arguments. ``options`` are appended as keyword arguments.
-        """
+        """Return the command that adds or repairs this node, with these further arguments."""
         function = "add_node" if self.arguments else "expand"
         return build_command(function, self.name, **self.arguments, **options)
 

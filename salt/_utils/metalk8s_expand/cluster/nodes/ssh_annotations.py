@@ -84,10 +84,7 @@ def implies_sudo(annotations: Mapping[str, object]) -> bool:
 def parse_annotations(
     name: str, annotations: object, key_directory: str = DEFAULT_KEY_DIRECTORY
 ) -> SshSpec:
-    """Parse the SSH annotations of the Node ``name``.
-
-    Raises a SettingsError that lists every missing or invalid annotation.
-    """
+    """Raises a SettingsError that lists every missing or invalid annotation."""
     problems: list[InvalidField] = []
     values = annotations if isinstance(annotations, Mapping) else {}
 

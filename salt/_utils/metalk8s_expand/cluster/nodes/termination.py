@@ -34,7 +34,6 @@ def is_terminating(node_obj: ApiObject | None) -> bool:
 
 
 def describe(node_obj: NodeObject) -> Problem:
-    """Return a message that says that the Node is terminating and lists its finalizers."""
     finalizers = node_obj["metadata"].get("finalizers") or ()
     names = format_first_names([sanitize(name, MAX_FINALIZER_LENGTH) for name in finalizers])
     message = f"is terminating (finalizers: {names or 'none'})"
@@ -42,11 +41,7 @@ def describe(node_obj: NodeObject) -> Problem:
 
 
 def build_hint(node_obj: NodeObject, declared: NodeSpec | None = None) -> Hint:
-    """Return a hint for the operator on how to finish deleting a terminating Node.
-
-    If ``declared``, the node's desired configuration, is given, the hint includes the command that
-    adds the node again. For the bootstrap node, the hint is to save and recreate the Node.
-    """
+    """Say how to finish the deletion, and how to add the node again if it is ``declared``."""
     name = get_name(node_obj)
     if roles.has_role(node_obj, roles.BOOTSTRAP):
         # remove_node rejects this node, and the cluster needs its labels and annotations.
@@ -68,7 +63,6 @@ def build_hint(node_obj: NodeObject, declared: NodeSpec | None = None) -> Hint:
 
 
 def explain(node_obj: NodeObject, declared: NodeSpec | None = None) -> Problem:
-    """Return one line that says that the Node is terminating and what to do about it."""
     return describe(node_obj).extend(": ", build_hint(node_obj, declared))
 
 
@@ -86,7 +80,6 @@ def build_error(
     declared: NodeSpec | None = None,
     problems: Sequence[Problem] = (),
 ) -> ConflictError:
-    """Build the error for an operation that is rejected because the Node is terminating."""
     return ConflictError(
         f"cannot {operation} the node: {describe(node_obj).text}",
         code="node-terminating",
@@ -99,5 +92,4 @@ def build_error(
 
 
 def is_cause_of(error: ExpandError | None) -> bool:
-    """Return whether this error was raised because a Node is terminating (being deleted)."""
     return error is not None and error.cause == CAUSE

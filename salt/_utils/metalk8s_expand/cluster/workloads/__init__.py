@@ -1,6 +1,6 @@
 """What a change to a node does to the Pods on it.
 
-Start at ``prediction``, which finds the ``losses`` with ``loss_rules``, ``volumes``, ``placement``
-and ``admission``. ``eviction`` evicts Pods, ``dns`` holds back the last replica of CoreDNS, and
-``blocked_pods`` says why a Pod stays. ``recovery`` observes whether their ``owners`` replace them.
+Start at ``prediction``, which finds the losses with ``loss_rules`` and ``placement``. ``eviction``
+evicts Pods, and ``blocked_pods`` says why one stays. ``recovery`` observes whether their ``owners``
+replace them.
 """

@@ -9,8 +9,9 @@ from dataclasses import dataclass, replace
 from typing import TypedDict
 
 from metalk8s_expand.cluster.nodes.drain_rules import format_pod_name, has_finished
+from metalk8s_expand.cluster.nodes.health import is_ready
 from metalk8s_expand.cluster.nodes.termination import CLEAR_FINALIZERS, is_terminating
-from metalk8s_expand.cluster.workloads.replicas import explain_pod, is_ready
+from metalk8s_expand.cluster.workloads.replicas import explain_pod
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.hints import Command, Hint, Text, serialize_commands
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, parse_timestamp
@@ -184,10 +185,7 @@ def _classify_rejection(message: str) -> Cause:
         ("disruption budget", Cause.DISRUPTION_BUDGET),
         ("poddisruptionbudget", Cause.DISRUPTION_BUDGET),
     )
-    for marker, cause in markers:
-        if marker in message:
-            return cause
-    return Cause.API_ERROR
+    return next((cause for marker, cause in markers if marker in message), Cause.API_ERROR)
 
 
 def compute_grace_left_s(pod: PodObject, now: float) -> float:

@@ -1,4 +1,4 @@
-"""Keep a replica of the cluster's DNS Ready. MetalK8s gives CoreDNS no disruption budget."""
+"""Keep a replica of the cluster's DNS Ready."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def list_replicas(kube: Kube) -> list[PodObject]:
 class DnsGuard:
     """Holds the last Ready replica back while an evicted one has not been replaced.
 
-    All the concurrent drains of a run share one.
+    MetalK8s gives CoreDNS no disruption budget. All the concurrent drains of a run share one.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""Decide what the eviction of a Pod loses. The exemptions are those of the Cluster Autoscaler."""
+"""Decide what the eviction of a Pod loses."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from metalk8s_expand.platform.kubernetes.metadata import JsonMapping, get_annota
 from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject, PodVolume
 from metalk8s_expand.platform.sanitize import sanitize
 
+# The exemptions are those of the Cluster Autoscaler.
 SAFE_TO_EVICT = "cluster-autoscaler.kubernetes.io/safe-to-evict"
 SAFE_VOLUMES = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes"
 INDEX_FAILURES = "batch.kubernetes.io/job-index-failure-count"

@@ -14,6 +14,7 @@ from typing import NamedTuple, TypedDict
 
 from metalk8s_expand.cluster.nodes import cordon
 from metalk8s_expand.cluster.nodes.drain_rules import Owner, get_pod_identity, has_finished
+from metalk8s_expand.cluster.nodes.health import is_ready
 from metalk8s_expand.cluster.nodes.termination import is_terminating
 from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod, Cause
 from metalk8s_expand.cluster.workloads.losses import (
@@ -23,7 +24,7 @@ from metalk8s_expand.cluster.workloads.losses import (
     build_loss,
     format_scope,
 )
-from metalk8s_expand.cluster.workloads.replicas import explain_pod, is_ready, is_up, quote
+from metalk8s_expand.cluster.workloads.replicas import explain_pod, is_up, quote
 from metalk8s_expand.platform.kubernetes.metadata import JsonMapping, get_annotations
 from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
 from metalk8s_expand.platform.problems import Problem

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from metalk8s_expand.cluster.nodes.drain_rules import format_pod_name
+from metalk8s_expand.cluster.nodes.health import is_ready
 from metalk8s_expand.cluster.nodes.pod_status import (
     MAX_REASON_LENGTH,
     explain_failure,
@@ -17,10 +18,6 @@ from metalk8s_expand.platform.sanitize import sanitize
 
 # These events quote the output of a program, which may contain a secret.
 _OUTPUT_EVENTS = ("Unhealthy", "ProbeWarning", "FailedPostStartHook")
-
-
-def is_ready(pod: PodObject) -> bool:
-    return _get_condition(pod, "Ready").get("status") == "True"
 
 
 def is_up(pod: PodObject) -> bool:

@@ -49,13 +49,8 @@ class PinnedVolume:
     """A bound PersistentVolume whose node affinity matches only one node."""
 
     name: str
-    claim_namespace: str
-    claim_name: str
-
-    @property
-    def claim(self) -> tuple[str, str]:
-        """The namespace and name of its PersistentVolumeClaim."""
-        return self.claim_namespace, self.claim_name
+    # The namespace and name of its PersistentVolumeClaim.
+    claim: tuple[str, str]
 
 
 def is_on_local_disk(volume: PersistentVolumeObject) -> bool:
@@ -81,7 +76,7 @@ def find_pinned(
         ):
             claim = volume["spec"]["claimRef"]
             namespace = claim.get("namespace", "")
-            pinned.append(PinnedVolume(get_name(volume), namespace, claim.get("name", "")))
+            pinned.append(PinnedVolume(get_name(volume), (namespace, claim.get("name", ""))))
     return sorted(pinned, key=lambda volume: volume.name)
 
 
@@ -102,16 +97,11 @@ def infer_deleted_node(name: str, volumes: Iterable[PersistentVolumeObject]) -> 
 
 
 def _get_affinity_terms(volume: PersistentVolumeObject) -> list[NodeSelectorTerm]:
-    spec = volume.get("spec") or {}
-    affinity = spec.get("nodeAffinity") or {}
-    selector = affinity.get("required") or {}
-    return selector.get("nodeSelectorTerms") or []
+    affinity = (volume.get("spec") or {}).get("nodeAffinity") or {}
+    return (affinity.get("required") or {}).get("nodeSelectorTerms") or []
 
 
 def _is_bound(volume: PersistentVolumeObject) -> bool:
     # A volume keeps its claimRef after the claim has been deleted.
-    status = volume.get("status") or {}
-    if status.get("phase") in ("Released", "Failed"):
-        return False
-    spec = volume.get("spec") or {}
-    return bool(spec.get("claimRef"))
+    is_released = (volume.get("status") or {}).get("phase") in ("Released", "Failed")
+    return not is_released and bool((volume.get("spec") or {}).get("claimRef"))

@@ -48,10 +48,7 @@ def build_resume_hint(target: str, installed: Iterable[str]) -> Hint:
 
 
 def explain_relabeling(node: NodeSpec, node_obj: NodeObject) -> Problem | None:
-    """Return an error message if ``node.version`` differs from a deployed Node's version label.
-
-    Return None if the label is missing or already matches, or if the Node is not deployed yet.
-    """
+    """Return a problem if ``node.version`` differs from a deployed Node's version label."""
     label = get_labels(node_obj).get(manifest.VERSION_LABEL)
     if not label or label == node.version or not health.is_deployed(node_obj):
         return None

@@ -13,10 +13,7 @@ from metalk8s_expand.platform.salt.pillar.compilation import read_master_pillar
 
 
 class PodTestImages:
-    """Selects the container image for the pod test's Pods on each node.
-
-    If the ``probe_image`` setting is given, every node uses it.
-    """
+    """Selects the image of the test Pods on each node."""
 
     def __init__(self, cluster: ClusterContext, settings: Settings) -> None:
         self._cluster = cluster
@@ -24,7 +21,6 @@ class PodTestImages:
         self._read_pillar = cache(partial(read_master_pillar, cluster.opts))
 
     def select(self, node: str) -> str:
-        """Return the image for a Pod on this node."""
         if self._settings.probe_image:
             return self._settings.probe_image
         version = self._find_version(node)

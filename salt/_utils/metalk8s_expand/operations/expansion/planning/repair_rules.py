@@ -34,7 +34,6 @@ class LastDeployment:
 
 
 def list_deployed_files(node: NodeSpec) -> list[str]:
-    """Return the files that every deployment of this node leaves on its host."""
     files = [KUBELET_KUBECONFIG, *health.list_static_pod_manifests(node.roles)]
     if node.is_etcd:
         files.append(ETCD_WAL_DIRECTORY)
