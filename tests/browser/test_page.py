@@ -126,8 +126,7 @@ def test_keyboard_reaches_every_section(tab: Tab, pages: dict[str, Path]) -> Non
             tab.call("Input.dispatchKeyEvent", type=kind, key="Tab", code="Tab",
                      windowsVirtualKeyCode=9)  # fmt: skip
         order.append(tab.evaluate("document.activeElement.innerText.split('\\n')[0]"))
-    assert order[:6] == ["Skip to the result", "Failures", "Notes", "Cluster", "Timeline",
-                         "Differences"]  # fmt: skip
+    assert order[:6] == ["Skip to the result", "Failures", "Nodes", "Notes", "Cluster", "Timeline"]
     assert "Show as a table" in order
 
 

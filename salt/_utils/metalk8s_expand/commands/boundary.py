@@ -111,7 +111,7 @@ def runner_boundary(
 
     def decorate(function: Callable[P, R]) -> Callable[P, R | dict[str, Any]]:
         @functools.wraps(function)
-        def wrapper(*args: P.args, **kwargs: P.kwargs) -> R | dict[str, Any]:
+        def wrapper(*args: P.args, **kwargs: P.kwargs) -> Any:
             # Clear the exit code of any earlier call in this process.
             get_context()["retcode"] = 0
             opts = get_opts()
@@ -122,20 +122,17 @@ def runner_boundary(
             if is_called_by_operator(opts):
                 hide_routine_logs()
             caller_kwargs = drop_salt_kwargs(kwargs)
-            result = _call_runner_function(
+            result: Any = _call_runner_function(
                 opts, function, read_only, on_failure, *args, **caller_kwargs
             )
+            if isinstance(result, ExpandError):
+                error, result = result, {"retcode": result.retcode, "error": result.as_dict()}
+                if prints_for_terminal(opts):
+                    result |= build_printable_result(opts, "error", render_error(error))
             retcode = result.get("retcode") if isinstance(result, Mapping) else None
             get_context()["retcode"] = retcode if isinstance(retcode, int) else 0
-            if (
-                prints_for_terminal(opts)
-                and isinstance(result, dict)
-                and isinstance(result.get("error"), dict)
-            ):
-                document = render_error(result["error"])
-                return {**result, **build_printable_result(opts, "error", document)}
             if is_called_by_operator(opts) and not uses_default_outputter(opts):
-                result = adapt_result(result)
+                return adapt_result(result)
             return result
 
         wrapper.__signature__ = _build_open_signature(function)  # type: ignore[attr-defined]
@@ -177,11 +174,6 @@ def drop_salt_kwargs(kwargs: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def prints_for_terminal(opts: Mapping[str, Any]) -> bool:
-    """Return whether to render the result as text for an operator instead of returning data.
-
-    That is the case if ``salt-run`` called one of our runner functions directly, and ``--out``
-    selects no other format, such as JSON.
-    """
     return uses_default_outputter(opts) and is_called_by_operator(opts)
 
 
@@ -310,15 +302,15 @@ def _call_runner_function(
     /,
     *args: object,
     **kwargs: object,
-) -> R | dict[str, Any]:
-    """Validate the arguments and call the function. Turn any exception into a failure result."""
+) -> R | ExpandError:
+    """Validate the arguments and call the function. Return its result, or why it has failed."""
     # Imported here because minions load this module too, and do not parse declarations.
     from metalk8s_expand.commands.call_arguments import parse_call
 
     name = function.__name__
     signature = inspect.signature(function)
     arguments = kwargs
-    result: R | dict[str, Any]
+    result: R | ExpandError
     # Drop those of any earlier call in this process.
     tracebacks.take()
     try:
@@ -334,7 +326,7 @@ def _call_runner_function(
         if error is exception:
             with hide_logs_from_terminal(opts):
                 log.error("%s: %s", name, error)
-        result = {"retcode": error.retcode, "error": error.as_dict()}
+        result = error
     try:
         if on_failure:
             on_failure(name, arguments, error)

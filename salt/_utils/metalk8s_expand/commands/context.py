@@ -32,8 +32,6 @@ YES = "yes"
 
 @dataclass(frozen=True)
 class CommandContext:
-    """What one call of a runner function uses: master options, clients, clock and terminal."""
-
     # The Salt master's configuration.
     opts: Mapping[str, Any]
     clock: Clock
@@ -57,10 +55,7 @@ class CommandContext:
         )
 
     def declaration(self) -> Settings:
-        """Parse the ``metalk8s_expand`` pillar without making any Kubernetes API request.
-
-        Unlike ``settings``, this does not fill in omitted values from the cluster.
-        """
+        """Parse the pillar without any request to the API, and so without the cluster's values."""
         return self.read_raw_declaration()[0]
 
     def read_raw_declaration(self) -> tuple[Settings, dict[str, Any]]:
@@ -77,17 +72,13 @@ class CommandContext:
         return declared
 
     def resolve(self, request: ExpandRequest) -> tuple[Settings, tuple[str, ...] | None]:
-        """Apply a command's arguments to the settings from the pillar.
-
-        Return the resulting settings and the names of the selected nodes (None for all).
-        """
+        """Return the settings with a command's arguments, and its nodes (None for all)."""
         settings, names = request.resolve(self.settings())
         ensure_deployable(self.cluster, settings)
         return settings, names
 
     @property
     def renders_text(self) -> bool:
-        """Return whether the result should be rendered as text instead of returned as data."""
         return prints_for_terminal(self.opts)
 
     def ensure_can_prompt(self, hint: Text) -> None:
@@ -130,17 +121,10 @@ class CommandContext:
         data: Data,
         exit_code: bool = True,
     ) -> Result:
-        """Turn a command's result into the runner's return value: readable text or raw data.
+        """Return ``data`` to a program, and to an operator the text that ``renderer`` makes of it.
 
-        If ``salt-run`` called the command directly and ``--out`` selects no other format, the
-        return value holds the text that ``renderer`` makes of ``data``. Otherwise, as with
-        ``--out=json`` or in an orchestration, it is a copy of ``data``. ``renderer`` returns either
-        sections of output (``Block``) to wrap to the terminal's width, or a string that is printed
-        without wrapping.
-
-        With text output, ``salt-run`` exits with ``data["retcode"]``, or with 0 if ``exit_code`` is
-        False. ``report`` passes False, because showing the report of a failed command is not a
-        failure.
+        A string is printed without wrapping. With text, ``salt-run`` exits with ``data["retcode"]``
+        unless ``exit_code`` is False: showing the report of a failed run is not a failure.
         """
         if not self.renders_text:
             return dict(data)

@@ -12,12 +12,6 @@ from metalk8s_expand.operations.status.render import render_health
 def health(
     ctx: CommandContext, nodes: Names = None, profiles: Names = None, probe: bool = False
 ) -> Result:
-    """Check the cluster and its nodes against the pillar, and return a ``HealthData``.
-
-    ``nodes`` and ``profiles`` limit which nodes are checked. If there are problems, the result
-    lists them all in its ``error`` key and sets the exit code. Raises UnreachableError if the
-    Kubernetes API does not respond.
-    """
     request, _ = parse_all(
         lambda: ExpandRequest.parse(nodes, profiles), lambda: validate_flags(probe=probe)
     )

@@ -14,8 +14,13 @@ from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.hosts.undeclared_nodes import load_manifest
 from metalk8s_expand.cluster.nodes.manifest import infer_spec
 from metalk8s_expand.commands.context import CommandContext, Result
-from metalk8s_expand.operations.status.node_logs import LogPart, LogsData, Transport, sanitize_logs
-from metalk8s_expand.operations.status.render import render_logs
+from metalk8s_expand.operations.status.node_logs import (
+    LogPart,
+    LogsData,
+    Transport,
+    render_logs,
+    sanitize_logs,
+)
 from metalk8s_expand.platform.errors import (
     ExpandError,
     InvalidField,
@@ -45,11 +50,7 @@ MAX_LINES = 1000
 
 
 def logs(ctx: CommandContext, node: object, lines: object) -> Result:
-    """Return the last lines of a node's logs as a ``LogsData``.
-
-    For a node that the pillar declares, this works even if the Kubernetes API is down. Raises
-    SettingsError if the node is unknown, and UnreachableError if its host cannot be reached.
-    """
+    """For a node that the pillar declares, this works even if the Kubernetes API is down."""
     name = parse_node_name(node)
     max_lines = arguments.parse_count("lines", lines, MAX_LINES)
     settings = ctx.declaration()
@@ -100,11 +101,7 @@ def fetch_node_logs(
     get_ssh_target: Callable[[], Target],
     ssh_timeout_s: float,
 ) -> LogsData:
-    """Read a node's logs over Salt, falling back to SSH.
-
-    ``get_ssh_target`` is called only for the fallback. If both fail, raises UnreachableError with
-    both reasons.
-    """
+    """Read a node's logs over Salt. Only if that fails, get its SSH settings and try those."""
     try:
         parts = _fetch_over_salt(node, max_lines, minions)
     except UnreachableError as error:

@@ -9,7 +9,6 @@ from contextlib import suppress
 from metalk8s_expand.cluster.config import arguments
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE
 from metalk8s_expand.commands.context import CommandContext, Result
-from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.errors import ExpandError, SettingsError, UnreachableError
 from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.parsing import scalars
@@ -17,6 +16,7 @@ from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.reports import attempts
+from metalk8s_expand.runs.reports.loader import load_report
 from metalk8s_expand.runs.reports.render import render_stored_report
 from metalk8s_expand.runs.reports.storage import save_html_report
 from metalk8s_expand.runs.reports.timeline import build_trace
@@ -24,49 +24,33 @@ from metalk8s_expand.runs.reports.timeline import build_trace
 log = logging.getLogger(__name__)
 
 LIST_RUNS_HINT = Hint("list the recent runs: ", build_command("status"))
-
-
-class ReportFormat(StrEnum):
-    """The values of the ``format`` argument."""
-
-    TEXT = "text"
-    HTML = "html"
-    # A timeline that Perfetto can open.
-    TRACE = "trace"
+FORMATS = ("text", "html", "trace")
 
 
 def report(
     ctx: CommandContext, run: str | None, format_name: object = None, content: bool = False
 ) -> Result | str:
-    """Return the report of a run, by default the latest one.
-
-    For the HTML format, return the path of the file, or with ``content`` the HTML itself. Raises
-    SettingsError if an argument is invalid or the report does not exist.
-    """
+    """Return the report of a run, by default the latest one."""
     arguments.validate_flags(content=content)
-    report_format = _parse_format(format_name)
-    if content and report_format is not ReportFormat.HTML:
-        raise SettingsError(
-            INVALID_ARGUMENTS_MESSAGE, problems=[to_problem("content=True needs format=html")]
-        )
+    report_format = scalars.find_word(format_name or "text", FORMATS)
+    if report_format is None or (content and report_format != "html"):
+        unknown = f"format is {format_name!r}: use text, html or trace"
+        problem = to_problem("content=True needs format=html" if report_format else unknown)
+        raise SettingsError(INVALID_ARGUMENTS_MESSAGE, problems=[problem])
 
     run_id, data = _read_report(ctx, run)
-    if report_format is ReportFormat.HTML:
-        return _load_or_create_html_report(ctx, run_id, data, content)
-    if report_format is ReportFormat.TRACE:
-        trace = build_trace(data)
+    if report_format == "html":
+        path = cache.locate_html_report(ctx.opts, run_id)
+        if not path.is_file():
+            path = save_html_report(ctx.opts, run_id, data)
+        if content:
+            return path.read_text(encoding="utf-8")
+        return ctx.render(lambda _: str(path), {"page": str(path)})
+    if report_format == "trace":
+        trace = build_trace(load_report(data))
         # Perfetto needs JSON, even if the operator did not pass --out=json.
         return json.dumps(trace) if ctx.renders_text else trace
     return ctx.render(render_stored_report, data, exit_code=False)
-
-
-def _parse_format(value: object) -> ReportFormat:
-    names = [report_format.value for report_format in ReportFormat]
-    name = scalars.find_word(value or ReportFormat.TEXT.value, names)
-    if name is None:
-        problem = f"format is {value!r}: use {', '.join(names[:-1])} or {names[-1]}"
-        raise SettingsError(INVALID_ARGUMENTS_MESSAGE, problems=[to_problem(problem)])
-    return ReportFormat(name)
 
 
 def _read_report(ctx: CommandContext, run: str | None) -> tuple[str, Result]:
@@ -105,15 +89,3 @@ def _read_progress(ctx: CommandContext, run_id: str) -> list[str]:
         if journal and journal.run == run_id:
             return [line.text for line in journal.get_lines_after(0) if line.text]
     return []
-
-
-def _load_or_create_html_report(
-    ctx: CommandContext, run_id: str, data: Result, content: bool
-) -> Result | str:
-    """Return the path or the content of a run's HTML report, creating the file if it is missing."""
-    path = cache.locate_html_report(ctx.opts, run_id)
-    if not path.is_file():
-        path = save_html_report(ctx.opts, run_id, data)
-    if content:
-        return path.read_text(encoding="utf-8")
-    return ctx.render(lambda _: str(path), {"page": str(path)})

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import cast
+from typing import Any, cast
 
 from metalk8s_expand.commands.boundary import FailedStateResult, StateResult
 from metalk8s_expand.operations.expansion.planning.render import render_plan
@@ -13,7 +13,6 @@ from metalk8s_expand.platform.console.text import render_text
 from metalk8s_expand.platform.hints import build_command
 from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH
 from metalk8s_expand.runs.reports.render import render_report
-from metalk8s_expand.runs.reports.schema import ReportData
 
 # The other steps only run checks, so Salt should not report them as changes.
 CHANGING_STEPS = {step.name for step in EXPANSION_STEPS if step.changes}
@@ -25,26 +24,20 @@ def build_state_result(name: str, runner_result: object) -> StateResult:
     if isinstance(runner_result, Mapping):
         if "error" in runner_result and "nodes" not in runner_result:
             error = runner_result["error"]
-            failure = _build_failure(name, _format_error(error))
-            return FailedStateResult(**failure, error=error)
+            text = (
+                error.get("text") or error.get("message") if isinstance(error, Mapping) else error
+            )
+            return FailedStateResult(**_build_failure(name, str(text)), error=error)
         if runner_result.get("dry_run"):
             return _convert_preview(name, cast(PreviewData, runner_result))
         if "nodes" in runner_result:
-            return _convert_report(
-                name, cast(ReportData, runner_result), runner_result.get("planned_work") or {}
-            )
+            return _convert_report(name, runner_result)
     quoted = str(runner_result)[:MAX_QUOTED_RESULT_LENGTH]
     return _build_failure(name, f"the runner returned no report: {quoted}")
 
 
 def _build_failure(name: str, comment: str) -> StateResult:
     return {"name": name, "result": False, "changes": {}, "comment": comment}
-
-
-def _format_error(error: object) -> str:
-    if isinstance(error, Mapping):
-        return str(error.get("text") or error.get("message"))
-    return str(error)
 
 
 def _convert_preview(name: str, plan: PreviewData) -> StateResult:
@@ -71,7 +64,7 @@ def _add_pending_work(changes: dict[str, list[str]], work: Mapping[str, list[str
             changes.setdefault(node, []).append(kind)
 
 
-def _convert_report(name: str, report: ReportData, work: Mapping[str, list[str]]) -> StateResult:
+def _convert_report(name: str, report: Mapping[str, Any]) -> StateResult:
     changes: dict[str, list[str]] = {}
     for node in report["nodes"]:
         for step in node["steps"]:
@@ -81,7 +74,7 @@ def _convert_report(name: str, report: ReportData, work: Mapping[str, list[str]]
             label = step["name"] if step.get("ok", True) else f"{step['name']}: failed"
             changes.setdefault(node["name"], []).append(label)
     if report.get("retcode") == 0:
-        _add_pending_work(changes, work)
+        _add_pending_work(changes, report.get("planned_work") or {})
     return {
         "name": name,
         "result": report.get("retcode") == 0,

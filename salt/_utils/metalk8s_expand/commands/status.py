@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
+from typing import NamedTuple
 
 from metalk8s_expand import supported
 from metalk8s_expand.cluster.certificates.collection import summarize_expiry
-from metalk8s_expand.cluster.certificates.expiry import ExpirySummary
 from metalk8s_expand.cluster.config import arguments
 from metalk8s_expand.cluster.config.cluster_defaults import (
     fill_defaults,
     find_contradictions,
     list_declared_values,
 )
-from metalk8s_expand.cluster.config.cluster_values import VERSION
+from metalk8s_expand.cluster.config.cluster_values import VERSION, ClusterConfiguration
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.config.sources import (
     build_missing_declaration_error,
@@ -41,8 +41,6 @@ from metalk8s_expand.operations.status.reader import (
 )
 from metalk8s_expand.operations.status.render import render_status
 from metalk8s_expand.operations.status.schema import (
-    ConfigurationData,
-    DeclaredNodeStatusData,
     NodeState,
     NodeStatusData,
     PreparedHostData,
@@ -83,19 +81,28 @@ DEPLOY_NODE_SLS_PATH = ORCHESTRATION.replace(".", "/") + ".sls"
 
 
 class StatusResult(StatusData):
-    """The result of ``status``."""
-
     # The active or interrupted run, if there is one.
     now: CurrentRunData | None
+
+
+class _NodeStatus(NamedTuple):
+    state: NodeState
+    roles: Sequence[str]
+    problems: list[Problem]
+
+    def as_dict(self) -> NodeStatusData:
+        return {
+            "state": self.state.value,
+            "roles": list(self.roles),
+            "problems": serialize_texts(self.problems),
+            "problem_details": serialize_details(self.problems),
+        }
 
 
 def status(
     ctx: CommandContext, follow: bool = False, with_certificates: bool = True, verbose: bool = False
 ) -> Result:
-    """Return the state of the cluster, its nodes and recent runs as a ``StatusResult``.
-
-    With ``follow``, first show the progress of the active run until it finishes.
-    """
+    """With ``follow``, first show the progress of the active run until it finishes."""
     arguments.validate_flags(follow=follow, certificates=with_certificates, verbose=verbose)
     kube = ctx.cluster.kube
     leases = ctx.cluster.leases()
@@ -107,15 +114,16 @@ def status(
         finally:
             ctx.progress.close()
 
-    settings, configuration, declaration_error = _read_configuration(ctx)
+    settings, values, warnings, error = _read_configuration(ctx)
+    kubeconfig = find_kubeconfig(ctx.opts)
     with closing(SaltenvInspector(ctx.cluster, settings, ctx.clock)) as inspector:
         observed = read_nodes(ctx.cluster)
         overview = read_overview(ctx.cluster, list(observed.values()), ctx.clock.now())
-        _add_problems(configuration, find_queue_problems(ctx.opts, kube, ctx.clock.now()))
+        warnings += find_queue_problems(ctx.opts, kube, ctx.clock.now())
         survey = duplicates.find_duplicates(
             ctx.cluster, node_objects=observed, declared=settings.nodes
         )
-        _add_problems(configuration, survey.problems + survey.warnings)
+        warnings += survey.problems + survey.warnings
         current_run = describe_current_run(kube, leases, ctx.clock.now())
         certificates = {}
         outdated_proxies: set[str] = set()
@@ -123,7 +131,7 @@ def status(
         if with_certificates:
             proxies, proxy_problems = read_proxies(ctx.cluster)
             outdated_proxies = proxies.outdated
-            _add_problems(configuration, proxy_problems)
+            warnings += proxy_problems
             saltenvs = get_saltenvs(observed)
             deployed_names = list_deployed_nodes(observed)
             by_node = read_certificates(ctx.cluster, deployed_names, saltenvs, ctx.clock)
@@ -137,46 +145,61 @@ def status(
     journal = read_journal(kube)
     removals = unfinished_removals.select_open(journal, observed, settings.nodes)
     advice = unfinished_removals.index_advice(removals)
+    in_progress = _find_nodes_in_progress(current_run)
+    nodes = {
+        name: _judge_node(
+            settings.nodes.get(name), observed.get(name), name in in_progress, advice.get(name)
+        )
+        for name in {**settings.nodes, **observed}
+    }
+    for message in describe_removals(ctx.cluster, removals, ctx.clock.now()):
+        if (name := str(message.node)) not in in_progress:
+            (nodes[name].problems if name in nodes else warnings).append(message)
+    for name, why in unfinished_removals.find_left_out(journal, observed, settings.nodes).items():
+        if name not in removals:
+            nodes[name].problems.append(why)
+
     data: StatusResult = {
         "overview": overview.as_dict(outdated_proxies),
-        "nodes": _describe_declared_nodes(
-            settings, observed, current_run, certificates, prepared, advice
-        ),
-        "certificates": certificates,
-        "undeclared": {
-            name: _describe_undeclared_node(node_obj, advice.get(name))
-            for name, node_obj in observed.items()
-            if name not in settings.nodes
+        "nodes": {
+            name: {
+                **nodes[name].as_dict(),
+                "certificates": certificates.get(name),
+                "prepared": name in prepared and not prepared[name]["outdated"],
+            }
+            for name in settings.nodes
         },
+        "certificates": certificates,
+        "undeclared": {name: nodes[name].as_dict() for name in nodes if name not in settings.nodes},
         "prepared_hosts": prepared,
         "queue": list_requests(kube),
         # The IDs of earlier runs. "history" has their summaries, and "now" is the active run.
         "runs": list(attempts.index_latest(ctx.opts, MAX_RUN_IDS)),
         "history": attempts.list_recent_runs(ctx.opts, MAX_HISTORY_ENTRIES),
         "now": current_run,
-        "configuration": configuration,
+        "configuration": {
+            "kubeconfig": kubeconfig.as_dict(),
+            "cluster": values.as_dict(),
+            "problems": serialize_texts(warnings),
+            "problem_details": serialize_details(warnings),
+        },
         "saltenvs": inspected_saltenvs,
     }
-    nodes: dict[str, NodeStatusData] = {**data["nodes"], **data["undeclared"]}
-    in_progress = _find_nodes_in_progress(current_run)
-    for message in describe_removals(ctx.cluster, removals, ctx.clock.now()):
-        if message.node not in in_progress:
-            _add_problems(nodes.get(str(message.node)) or configuration, [message])
-    for name, why in unfinished_removals.find_left_out(journal, observed, settings.nodes).items():
-        if name not in removals:
-            _add_problems(nodes[name], [why])
-    if declaration_error:
-        data["retcode"] = declaration_error.retcode
-        data["error"] = declaration_error.as_dict()
+    if error:
+        data["retcode"] = error.retcode
+        data["error"] = error.as_dict()
+    problems = [problem for node in nodes.values() for problem in node.problems]
     command = attempts.find_command(ctx.opts, current_run["run"]) if current_run else None
     listing = render_current_run(current_run, command)
-    return ctx.render(lambda _: render_status(data, listing, verbose), data)
+    return ctx.render(
+        lambda _: render_status(data, error, problems, warnings, listing, verbose), data
+    )
 
 
 def _read_configuration(
     ctx: CommandContext,
-) -> tuple[Settings, ConfigurationData, SettingsError | None]:
-    """Return the effective settings, the source of each value, and any error in the pillar.
+) -> tuple[Settings, ClusterConfiguration, list[Problem], SettingsError | None]:
+    """Return the effective settings, each value's source, warnings, and any error in the pillar.
 
     A mistake in the ``metalk8s_expand`` pillar must not hide the state of the cluster, so its valid
     part is used and the error is returned instead of raised. Likewise, a pillar value that
@@ -197,40 +220,8 @@ def _read_configuration(
     if vulnerability:
         problems.append(to_problem(vulnerability))
 
-    configuration: ConfigurationData = {
-        "kubeconfig": find_kubeconfig(ctx.opts).as_dict(),
-        "cluster": list_declared_values(declared).with_fallback(cluster_values).as_dict(),
-        "problems": serialize_texts(problems),
-        "problem_details": serialize_details(problems),
-    }
-    return fill_defaults(declared, cluster_values), configuration, error
-
-
-def _add_problems(section: ConfigurationData | NodeStatusData, problems: Sequence[Problem]) -> None:
-    section["problems"] += serialize_texts(problems)
-    section["problem_details"] += serialize_details(problems)
-
-
-def _describe_declared_nodes(
-    settings: Settings,
-    observed: Mapping[str, NodeObject],
-    current_run: CurrentRunData | None,
-    certificates: Mapping[str, ExpirySummary],
-    prepared: Mapping[str, PreparedHostData],
-    advice: Mapping[str, Text],
-) -> dict[str, DeclaredNodeStatusData]:
-    in_progress = _find_nodes_in_progress(current_run)
-    nodes: dict[str, DeclaredNodeStatusData] = {}
-    for name, node in settings.nodes.items():
-        node_status = _describe_declared_node(
-            node, observed.get(name), name in in_progress, advice.get(name)
-        )
-        nodes[name] = {
-            **node_status,
-            "certificates": certificates.get(name),
-            "prepared": name in prepared and not prepared[name]["outdated"],
-        }
-    return nodes
+    values = list_declared_values(declared).with_fallback(cluster_values)
+    return fill_defaults(declared, cluster_values), values, problems, error
 
 
 def _describe_preparation(preparation: Preparation, node: NodeSpec | None) -> PreparedHostData:
@@ -254,63 +245,30 @@ def _find_nodes_in_progress(current_run: CurrentRunData | None) -> set[str]:
     return {name for name, step in current_run["nodes"].items() if not step["earlier_run"]}
 
 
-def _describe_declared_node(
-    node: NodeSpec, node_obj: NodeObject | None, in_progress: bool, advice: Text | None
-) -> NodeStatusData:
+def _judge_node(
+    node: NodeSpec | None, node_obj: NodeObject | None, in_progress: bool, advice: Text | None
+) -> _NodeStatus:
+    """``node`` is None for a Node that is not declared."""
+    node_roles = node.roles if node else roles.parse_roles(get_labels(node_obj or {}))
     if node_obj is not None and termination.is_terminating(node_obj):
         problem = termination.explain(node_obj, None if advice else node)
-        return _build_node_status(NodeState.TERMINATING, node.roles, [problem])
-    if in_progress:
+        return _NodeStatus(NodeState.TERMINATING, node_roles, [problem])
+    if node and in_progress:
         # It is too early to report problems of a node that is still being deployed.
-        return _build_node_status(NodeState.IN_PROGRESS, node.roles)
+        return _NodeStatus(NodeState.IN_PROGRESS, node_roles, [])
     if node_obj is None:
-        return _build_node_status(NodeState.NOT_REGISTERED, node.roles)
-    problems = health.find_node_problems(node, node_obj)
-    return _describe_registered_node(node_obj, node.roles, problems, advice, is_declared=True)
-
-
-def _describe_undeclared_node(node_obj: NodeObject, advice: Text | None) -> NodeStatusData:
-    node_roles = roles.parse_roles(get_labels(node_obj))
-    if termination.is_terminating(node_obj):
-        problem = termination.explain(node_obj)
-        return _build_node_status(NodeState.TERMINATING, node_roles, [problem])
-    problems = health.find_ready_problems(node_obj)
-    return _describe_registered_node(node_obj, node_roles, problems, advice, is_declared=False)
-
-
-def _describe_registered_node(
-    node_obj: NodeObject,
-    node_roles: Sequence[str],
-    problems: list[Problem],
-    advice: Text | None,
-    is_declared: bool,
-) -> NodeStatusData:
-    """Return the status of an existing Node: its state (such as "ready"), roles and problems.
-
-    The state is derived from ``problems``. If the Node is cordoned, that is listed as a further
-    problem.
-    """
-    cordon_problems = health.find_cordon_problems(node_obj, is_declared, advice)
+        return _NodeStatus(NodeState.NOT_REGISTERED, node_roles, [])
+    problems = (
+        health.find_node_problems(node, node_obj) if node else health.find_ready_problems(node_obj)
+    )
+    cordon_problems = health.find_cordon_problems(node_obj, node is not None, advice)
     if not health.is_deployed(node_obj):
         state = NodeState.NOT_DEPLOYED
     elif problems:
         state = NodeState.NOT_READY
-    elif cordon_problems:
-        state = NodeState.CORDONED
     else:
-        state = NodeState.READY
-    return _build_node_status(state, node_roles, problems + cordon_problems)
-
-
-def _build_node_status(
-    state: NodeState, node_roles: Sequence[str], problems: Sequence[Problem] = ()
-) -> NodeStatusData:
-    return {
-        "state": state.value,
-        "roles": list(node_roles),
-        "problems": serialize_texts(problems),
-        "problem_details": serialize_details(problems),
-    }
+        state = NodeState.CORDONED if cordon_problems else NodeState.READY
+    return _NodeStatus(state, node_roles, problems + cordon_problems)
 
 
 def stop(ctx: CommandContext, wait_s: float = 0) -> Result:

@@ -34,8 +34,6 @@ MAX_PROBLEMS = 100
 
 
 class InvalidFieldData(TypedDict):
-    """One invalid pillar value or argument (an ``InvalidField``), as it appears in JSON output."""
-
     path: str
     value: object
     message: str
@@ -43,29 +41,21 @@ class InvalidFieldData(TypedDict):
 
 
 class ErrorData(TypedDict):
-    """An error as it appears in JSON output and in reports."""
+    """An error as it appears in JSON output and in reports. docs/reference.md explains the keys."""
 
-    # The name of the exception class.
     type: str
-    # Reports of release 0.1.0 do not have this key.
     code: str
     retcode: int
     retry: bool
     cause: str | None
     message: str
     node: str | None
-    # What the operator should do next.
     hint: str | None
-    # Which log file or command shows more detail.
     log: str | None
-    # The commands in ``message``, ``hint`` and ``log``. Reports of earlier releases lack this key.
     commands: list[str]
-    # The ID of the Salt job that failed.
     job: str | None
     problems: list[InvalidFieldData | str]
-    # One entry for each problem. Reports of release 0.1.0 do not have this key.
     problem_details: list[ProblemData]
-    # All of the above, formatted for a terminal.
     text: str
 
 
@@ -158,7 +148,6 @@ def _format_prefix(node: str | None) -> str:
 
 
 def _format_details(job: str | None, log: Text | None) -> list[Hint]:
-    """Return a labeled line for each of the job ID and the log, if set."""
     return [Hint(label, value) for label, value in (("job: ", job), ("log: ", log)) if value]
 
 

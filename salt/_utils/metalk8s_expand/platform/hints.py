@@ -84,11 +84,10 @@ class Hint:
         """
         texts = {each: function(each.text) for each in self.commands}
         commands = [each if text == each.text else Command(text) for each, text in texts.items()]
-        return Hint(*_split_at_commands(function(self.text), commands))
+        return Hint(*split_at_commands(function(self.text), commands))
 
     def split_at_commands(self) -> list[str | Command]:
-        """Return the commands and the text around them, in reading order."""
-        return _split_at_commands(self.text, self.commands)
+        return split_at_commands(self.text, self.commands)
 
 
 # A plain string suggests no command.
@@ -110,14 +109,12 @@ def serialize_commands(*hints: str | Message | None) -> list[str]:
 
 
 def load_hint(text: str | None, commands: Iterable[str] | None) -> Hint:
-    """Rebuild a hint from JSON, with those of the commands that occur in its text.
-
-    Data that an earlier release stored has no commands.
-    """
-    return Hint(*_split_at_commands(text or "", map(Command, commands or ())))
+    """Rebuild a hint from JSON, with those of the commands that occur in its text."""
+    return Hint(*split_at_commands(text or "", map(Command, commands or ())))
 
 
-def _split_at_commands(text: str, commands: Iterable[Command]) -> list[str | Command]:
+def split_at_commands(text: str, commands: Iterable[Command]) -> list[str | Command]:
+    """Return the commands that occur in a text and the text around them, in reading order."""
     present = {each.text: each for each in commands if each.text and each.text in text}
     if not present:
         return [text]

@@ -33,7 +33,6 @@ class ProblemData(TypedDict):
     node: str | None
     # The text without the prefix that names the node, such as "node w-1: ".
     message: str
-    # The commands that the message suggests. Reports of earlier releases do not have this key.
     commands: list[str]
 
 
@@ -51,7 +50,9 @@ class Problem:
     # list of names. The prefix is empty if the message names the node elsewhere.
     prefix: str
 
-    def __init__(self, code: str, message: Text, node: str | None = None, prefix: str = "") -> None:
+    def __init__(
+        self, code: str, message: str | Message, node: str | None = None, prefix: str = ""
+    ) -> None:
         object.__setattr__(self, "code", code)
         object.__setattr__(self, "message", Hint(message))
         object.__setattr__(self, "node", node)
@@ -73,19 +74,13 @@ class Problem:
         return Problem(self.code, Hint(*parts, self), self.node)
 
     def extend(self, *parts: str | Message) -> Problem:
-        """Return a copy with ``parts`` appended to the message."""
         return Problem(self.code, Hint(self.message, *parts), self.node, self.prefix)
 
     def transform(self, function: Callable[[str], str]) -> Problem:
-        """Return a copy with ``function`` applied to the text and to the node name.
-
-        Use this to escape, truncate or redact a message without losing its fields.
-        """
+        """Return a copy that ``function`` has escaped, truncated or redacted."""
         # The prefix is kept apart, or a message about a node named "token" would be its secret.
         node = None if self.node is None else function(self.node)
-        return Problem(
-            self.code, Hint(self.message).transform(function), node, function(self.prefix)
-        )
+        return Problem(self.code, self.message.transform(function), node, function(self.prefix))
 
     def as_dict(self) -> ProblemData:
         return {
@@ -114,7 +109,7 @@ def label_with_node(code: str, name: str, message: Text) -> Problem:
     return Problem(code, message, name, prefix=f"{name}: ")
 
 
-def to_problem(message: Text | Problem) -> Problem:
+def to_problem(message: str | Message) -> Problem:
     """Give a text the code "general". A ``Problem`` keeps its own code."""
     if isinstance(message, Problem):
         return message
@@ -122,22 +117,15 @@ def to_problem(message: Text | Problem) -> Problem:
 
 
 def serialize_texts(messages: Iterable[Problem]) -> list[str]:
-    """Return each message's text, for a JSON list such as ``notes``."""
     return [str(message) for message in messages]
 
 
 def serialize_details(messages: Iterable[Problem]) -> list[ProblemData]:
-    """Return each message's code, node and text, for a JSON list such as ``note_details``."""
     return [to_problem(message).as_dict() for message in messages]
 
 
 def load_problems(texts: Sequence[str], details: Sequence[ProblemData] | None) -> list[Problem]:
-    """Rebuild messages with their codes and node names from two parallel lists in stored JSON.
-
-    ``texts`` comes from ``serialize_texts``, and ``details`` from ``serialize_details``. If
-    ``details`` is missing or differs in length from ``texts``, every message gets the code
-    "general".
-    """
+    """Rebuild messages from the two lists in stored JSON. Without details, they have no code."""
     if details is None or len(details) != len(texts):
         return [to_problem(text) for text in texts]
     problems = []

@@ -8,23 +8,25 @@ from typing import TypedDict
 
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.problems import Problem, ProblemData
+from metalk8s_expand.runs.reports.phases import PhaseData
 from metalk8s_expand.runs.reports.report import Report
-from metalk8s_expand.runs.reports.schema import ClusterStateData, FollowUpData, PhaseData
+from metalk8s_expand.runs.reports.schema import ClusterStateData, FollowUpData
 
 
 class ReportDetails(TypedDict, total=False):
-    """The keys of a report that not every kind of operation has. See ``LoadedReport``."""
+    """The keys of a report that not every kind of operation has."""
 
     follow_up: list[FollowUpData]
     accepted_losses: Sequence[Mapping[str, object]]
     unrecovered_workloads: Sequence[Mapping[str, object]]
-    # Those of an expansion.
+    # Those of an expansion. ``untested`` is what its final checks did not cover.
     untested: list[str]
     untested_details: list[ProblemData]
     unchanged_nodes: list[str]
     planned_work: dict[str, list[str]]
+    # How the Nodes differed from the declaration: ``path``, ``found``, ``wanted`` and ``nodes``.
     changes: Sequence[Mapping[str, object]]
-    # The key of a preparation.
+    # The selected hosts that are prepared after a preparation.
     prepared: list[str]
     # The keys of a removal.
     plan: Mapping[str, object]

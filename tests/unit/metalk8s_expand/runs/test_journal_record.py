@@ -135,7 +135,7 @@ def test_lines_are_stored_as_text_for_older_releases() -> None:
     assert stored["told"] == 1
 
 
-def test_node_updates_are_recovered_from_lines_of_older_release() -> None:
+def test_lines_of_older_release_load_as_plain_text() -> None:
     stored = json.loads(journal_record.serialize(EMPTY))
     del stored["line_updates"]
     stored["lines"] = [
@@ -149,12 +149,7 @@ def test_node_updates_are_recovered_from_lines_of_older_release() -> None:
 
     assert record is not None
     assert [line.text for line in record.lines] == stored["lines"]
-    assert [line.update for line in record.lines] == [
-        NodeUpdate("w-1"),
-        NodeUpdate("w-1", "job 42"),
-        None,
-        None,
-    ]
+    assert not any(line.update for line in record.lines)
 
 
 def test_first_run_starts_with_empty_journal() -> None:

@@ -1,10 +1,11 @@
-"""Validate the logs that a node sends, and remove secrets and control characters from them."""
+"""Validate the logs that a node sends, remove secrets from them, and render them."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from typing import TypedDict
 
+from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.remote.redact_logs import redact_lines
 from metalk8s_expand.platform.sanitize import sanitize
@@ -115,3 +116,28 @@ def _sanitize_lines(lines: Sequence[str]) -> list[str]:
             text = f"{text[:MAX_LINE_LENGTH]}…"
         sanitized.append(text)
     return sanitized
+
+
+def render_logs(data: LogsData) -> str:
+    transport = "Salt" if data["over"] == Transport.SALT else "SSH"
+    limit = format_count(data["lines"], "line")
+    sections = [f"Logs of {data['node']}, over {transport}, at most {limit} each"]
+    sections += [f"- {note}" for note in data["notes"]]
+    # Units that are not running come first, because they usually explain a failed run.
+    parts = sorted(data["parts"], key=lambda part: not part["state"])
+    sections += [_format_log(part) for part in parts]
+    return "\n\n".join(sections)
+
+
+def _format_log(part: LogPart) -> str:
+    heading = f"== {part['part']}: {part['source']}"
+    if part["cut"]:
+        heading += " (last lines)"
+    lines = [heading, *part["state"]]
+    for line, count in zip(part["lines"], part["times"], strict=True):
+        lines.append(line if count == 1 else f"{count} times: {line}")
+    if part["problem"]:
+        lines.append(f"({part['problem']})")
+    if part["left_out"]:
+        lines.append(f"({format_count(part['left_out'], 'informational line')} omitted)")
+    return "\n".join(lines)

@@ -1,10 +1,10 @@
-"""Render the results of ``status``, ``health`` and ``logs`` for a terminal."""
+"""Render the results of ``status`` and ``health`` for a terminal."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
 from metalk8s_expand.cluster.certificates.expiry import ExpirySummary
 from metalk8s_expand.cluster.etcd.snapshots import snapshot_policy
@@ -14,7 +14,6 @@ from metalk8s_expand.deployments.interface.saltenv_status import (
     SaltenvData,
 )
 from metalk8s_expand.operations.queue.rules import format_requests
-from metalk8s_expand.operations.status.node_logs import LogPart, LogsData, Transport
 from metalk8s_expand.operations.status.schema import (
     ApiServersSummary,
     ConfigurationData,
@@ -48,15 +47,15 @@ from metalk8s_expand.platform.console.text import (
     build_paragraph,
     build_text_block,
 )
+from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.hints import load_hint
-from metalk8s_expand.platform.problems import MessageList, label_with_node, load_problems
+from metalk8s_expand.platform.problems import MessageList, Problem, label_with_node, load_problems
 from metalk8s_expand.runs.reports.cluster_state import format_tolerance
 from metalk8s_expand.runs.reports.history import render_history
 
 MAX_CERTIFICATE_ROWS = 5
 # Other states are styled as warnings.
 STATE_STYLES: dict[NodeState, Style] = {NodeState.READY: "good", NodeState.NOT_READY: "bad"}
-TRANSPORT_LABELS = {Transport.SALT: "Salt", Transport.SSH: "SSH"}
 ADJUSTMENT_LABELS = {
     Adjustment.CONTROLLER_MANAGER: "skip the controller manager kill",
     Adjustment.COREDNS: "restart CoreDNS only once",
@@ -73,28 +72,19 @@ ADJUSTMENT_VERBS = {
 AnySection = TypeVar("AnySection", bound=Section)
 
 
-class _NodeCells(NamedTuple):
-    """A node's values in the table that ``status`` prints. Equal ones can share a row."""
-
-    roles: str
-    state: NodeState
-    # What follows the state, such as "not declared".
-    remarks: tuple[str, ...]
-
-
-def render_status(data: StatusData, current_run: MessageList | None, verbose: bool) -> list[Block]:
-    """Render the result of ``status``. ``current_run`` describes the active run, if any."""
-    node_names = [*data["nodes"], *data["undeclared"]]
-    blocks = []
-    if "error" in data:
-        blocks += render_error(data["error"])
-    blocks.append(render_overview(data["overview"]))
-    blocks.append(_render_nodes(data))
-
+def render_status(
+    data: StatusData,
+    error: ExpandError | None,
+    node_problems: Sequence[Problem],
+    warnings: Sequence[Problem],
+    current_run: MessageList | None,
+    verbose: bool,
+) -> list[Block]:
+    node_names = {*data["nodes"], *data["undeclared"]}
+    blocks = render_error(error) if error else []
+    blocks += [render_overview(data["overview"]), _render_nodes(data)]
     etcd = data["overview"]["etcd"]
-    problems = load_problems(etcd["problems"], etcd["problem_details"])
-    for node in (*data["nodes"].values(), *data["undeclared"].values()):
-        problems += load_problems(node["problems"], node["problem_details"])
+    problems = [*load_problems(etcd["problems"], etcd["problem_details"]), *node_problems]
     if problems:
         heading = build_paragraph(Segment("Problems:", "bad"))
         blocks.append(build_list_block(heading, group_messages(problems, node_names), "problems"))
@@ -108,10 +98,8 @@ def render_status(data: StatusData, current_run: MessageList | None, verbose: bo
     blocks.append(render_history(data["history"]))
     if data["saltenvs"]:
         blocks.append(_render_saltenvs(data["saltenvs"]))
-    configuration = data["configuration"]
     if verbose:
-        blocks.append(_render_configuration(configuration))
-    warnings = load_problems(configuration["problems"], configuration["problem_details"])
+        blocks.append(_render_configuration(data["configuration"]))
     return blocks + render_warnings(warnings)
 
 
@@ -141,7 +129,6 @@ def render_health(data: HealthData) -> list[Block]:
 
 
 def render_overview(overview: OverviewData) -> Block:
-    """Render the cluster's state as a table with one row per component, such as etcd or DNS."""
     rows: tuple[Row, ...] = (
         ("nodes", _describe_node_counts(overview["nodes"])),
         ("etcd", _describe_section(overview["etcd"], _describe_etcd)),
@@ -231,28 +218,20 @@ def _describe_lock(lock: LockSummary) -> Segment:
 
 def _render_nodes(data: StatusData) -> Block:
     """Render the table of nodes. Similar nodes can share a row, and ready nodes come last."""
-    nodes = _list_node_cells(data)
-    nodes.sort(key=lambda named_cells: named_cells[1].state is NodeState.READY)
-    rows: list[Row] = []
-    for label, group in group_rows(nodes, lambda cells: cells):
-        _, cells = group[0]
-        state = ", ".join([cells.state.value, *cells.remarks])
-        rows.append((label, cells.roles, Segment(state, STATE_STYLES.get(cells.state, "warn"))))
-    return Block(header=("node", "roles", "state"), rows=tuple(rows), noun="rows")
-
-
-def _list_node_cells(data: StatusData) -> list[tuple[str, _NodeCells]]:
     prepared = data["prepared_hosts"]
     nodes: dict[str, NodeStatusData] = {**data["nodes"], **data["undeclared"]}
-    named_cells = []
+    cells = []
     for name in dict.fromkeys([*nodes, *prepared]):
         node_roles = nodes[name]["roles"] if name in nodes else prepared[name]["roles"]
         state = NodeState(nodes[name]["state"]) if name in nodes else NodeState.NOT_REGISTERED
-        remarks = [] if name in data["nodes"] else ["not declared"]
+        words = [state.value] if name in data["nodes"] else [state.value, "not declared"]
         if name in prepared and state is not NodeState.IN_PROGRESS:
-            remarks.append(_describe_preparation(prepared[name]))
-        named_cells.append((name, _NodeCells(", ".join(node_roles), state, tuple(remarks))))
-    return named_cells
+            words.append(_describe_preparation(prepared[name]))
+        label = Segment(", ".join(words), STATE_STYLES.get(state, "warn"))
+        cells.append((name, (", ".join(node_roles), label)))
+    cells.sort(key=lambda each: each[1][1].style == "good")
+    rows = [(label, *group[0][1]) for label, group in group_rows(cells, lambda each: each)]
+    return Block(header=("node", "roles", "state"), rows=tuple(rows), noun="rows")
 
 
 def _describe_preparation(host: PreparedHostData) -> str:
@@ -291,7 +270,6 @@ def _render_certificates(summaries: Mapping[str, ExpirySummary]) -> Block:
 
 
 def _render_saltenvs(saltenvs: Mapping[str, SaltenvData]) -> Block:
-    """Render one line for each saltenv, with its release and adjustments."""
     entries = []
     for name, saltenv in saltenvs.items():
         release = "known release" if saltenv["known"] else Segment("unknown release", "warn")
@@ -324,29 +302,3 @@ def _render_configuration(configuration: ConfigurationData) -> Block:
         lines.append(f"{key}: {', '.join(setting['value'])}, from {setting['source']}")
     entries = tuple((build_paragraph(line),) for line in lines)
     return Block(entries=entries, noun="values")
-
-
-def render_logs(data: LogsData) -> str:
-    """Render the result of ``logs``."""
-    transport = TRANSPORT_LABELS[Transport(data["over"])]
-    limit = format_count(data["lines"], "line")
-    sections = [f"Logs of {data['node']}, over {transport}, at most {limit} each"]
-    sections += [f"- {note}" for note in data["notes"]]
-    # Units that are not running come first, because they usually explain a failed run.
-    parts = sorted(data["parts"], key=lambda part: not part["state"])
-    sections += [_format_log(part) for part in parts]
-    return "\n\n".join(sections)
-
-
-def _format_log(part: LogPart) -> str:
-    heading = f"== {part['part']}: {part['source']}"
-    if part["cut"]:
-        heading += " (last lines)"
-    lines = [heading, *part["state"]]
-    for line, count in zip(part["lines"], part["times"], strict=True):
-        lines.append(line if count == 1 else f"{count} times: {line}")
-    if part["problem"]:
-        lines.append(f"({part['problem']})")
-    if part["left_out"]:
-        lines.append(f"({format_count(part['left_out'], 'informational line')} omitted)")
-    return "\n".join(lines)

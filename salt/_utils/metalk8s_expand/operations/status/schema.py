@@ -17,8 +17,6 @@ from metalk8s_expand.runs.reports.schema import MemberData
 
 
 class NodeState(StrEnum):
-    """The state of a node, as ``status`` reports it."""
-
     # The pillar declares the node, but it has no Node object.
     NOT_REGISTERED = "not registered"
     # The Node object exists, but no kubelet has reported for it yet.
@@ -41,26 +39,18 @@ class NodeCount(TypedDict):
 
 
 class NodesSummary(NodeCount):
-    """The number of Nodes in the cluster."""
-
     # The same counts by role. A Node counts toward each of its roles.
     roles: dict[str, NodeCount]
 
 
 class Section(TypedDict):
-    """The base of the parts of ``status`` output, such as etcd or DNS, that may be unreadable.
-
-    If a part could not be read, ``unknown`` has the reason, and the missing values are None or
-    empty.
-    """
+    """A part of the overview. If it could not be read, its values are None or empty."""
 
     # Why the section could not be read, or None if it was read.
     unknown: str | None
 
 
 class EtcdSummary(Section):
-    """The members and fault tolerance of etcd."""
-
     members: list[MemberData]
     voters: int | None
     # The number of healthy voters.
@@ -92,8 +82,6 @@ class ApiServersSummary(Section):
 
 
 class DnsSummary(Section):
-    """The availability of CoreDNS."""
-
     # The number of ready Pods.
     ready: int | None
     # The desired number of replicas.
@@ -132,8 +120,6 @@ class OverviewData(TypedDict):
 
 
 class NodeStatusData(TypedDict):
-    """The state of one node."""
-
     # A value of ``NodeState``.
     state: str
     roles: list[str]
@@ -142,8 +128,6 @@ class NodeStatusData(TypedDict):
 
 
 class DeclaredNodeStatusData(NodeStatusData):
-    """The state of a node that the pillar declares."""
-
     # None if the node is not deployed, or if certificates were not requested.
     certificates: ExpirySummary | None
     # Whether the host is prepared for this declaration, and not deployed yet.
@@ -171,8 +155,6 @@ class FailureFields(TypedDict, total=False):
 
 
 class StatusData(FailureFields):
-    """What ``status`` reports: the cluster, its nodes, nodes waiting to be added, and past runs."""
-
     overview: OverviewData
     # The declared nodes, by name.
     nodes: dict[str, DeclaredNodeStatusData]
@@ -193,11 +175,7 @@ class StatusData(FailureFields):
 
 
 class KubeconfigSummary(TypedDict):
-    """The path and context of the kubeconfig in use, and the setting that selected it.
-
-    The type is defined here, rather than imported from ``platform.kubernetes.kubeconfig``, because
-    this module must not import modules that do I/O.
-    """
+    """``platform.kubernetes.kubeconfig`` does I/O, so this module cannot import its type."""
 
     path: str
     context: str | None
@@ -206,8 +184,6 @@ class KubeconfigSummary(TypedDict):
 
 
 class ConfigurationData(TypedDict):
-    """The configuration in effect, with the source of each value."""
-
     kubeconfig: KubeconfigSummary
     cluster: dict[str, SourcedValueData]
     problems: list[str]

@@ -19,7 +19,7 @@ from metalk8s_expand.platform.console.text import (
     build_paragraph,
     build_text_block,
 )
-from metalk8s_expand.platform.hints import Hint
+from metalk8s_expand.platform.hints import Hint, Message
 from metalk8s_expand.platform.problems import MessageList, Problem, to_problem
 
 T = TypeVar("T")
@@ -35,10 +35,7 @@ _NAME_PLACEHOLDER = "\0"
 
 
 def format_group_label(names: Collection[str], longest: int, noun: str = " nodes") -> str:
-    """Format node names as a label such as ``w-[1-20] (20 nodes)``, or ``w-1`` for a single node.
-
-    The names are cut to about ``longest`` characters. ``noun`` is the text that follows the count.
-    """
+    """Return a label such as ``w-[1-20] (20 nodes)``, cut to about ``longest`` characters."""
     label = format_names(list(names), longest)
     if len(names) > 1:
         label += f" ({len(names)}{noun})"
@@ -48,11 +45,9 @@ def format_group_label(names: Collection[str], longest: int, noun: str = " nodes
 def group_rows(
     entries: Collection[T], describe: Callable[[T], tuple[str, Hashable]]
 ) -> list[tuple[str, list[T]]]:
-    """Group per-node entries so that similar nodes share a table row; return (label, entries).
+    """Return the label and the entries of each row of a table, such as ``w-[1-20] (20)``.
 
-    There is one such pair for each row, and its label names the row's nodes, such as ``w-[1-20]
-    (20)``. ``describe`` returns an entry's node name and a key; entries with equal keys share a
-    row. With at most ``MAX_UNGROUPED`` entries, every node has its own row.
+    ``describe`` returns an entry's node name and a key. In a long table, equal keys share a row.
     """
     one_row_per_node = len(entries) <= MAX_UNGROUPED
     names: dict[Hashable, list[str]] = {}
@@ -92,7 +87,7 @@ def group_by_cause(
     return labeled_groups
 
 
-def group_messages(messages: Iterable[Problem], known: Collection[str] = ()) -> list[Hint]:
+def group_messages(messages: Iterable[Message], known: Collection[str] = ()) -> list[Hint]:
     """Merge messages that differ only in node names and numbers into one line each.
 
     For example, ``node w-1: timed out`` and ``node w-2: timed out`` become ``w-1, w-2 (2 nodes):
@@ -122,11 +117,7 @@ def group_messages(messages: Iterable[Problem], known: Collection[str] = ()) -> 
 
 
 def build_message_block(listing: MessageList, noun: str, known: Collection[str] = ()) -> Block:
-    """Render messages as a bulleted list below their title, merging similar ones.
-
-    ``noun`` is used if the list has to be cut short, as in "and 5 more problems". Messages of the
-    form ``NAME: text`` are merged across nodes only if NAME is among the node names in ``known``.
-    """
+    """Render a list below its title. For ``known``, see ``group_messages``."""
     lines = group_messages(listing.messages, known)
     return build_list_block(build_paragraph(listing.title), lines, noun)
 
@@ -134,21 +125,13 @@ def build_message_block(listing: MessageList, noun: str, known: Collection[str] 
 def render_warnings(
     warnings: Iterable[Problem], title: Segment = WARNING, known: Collection[str] = ()
 ) -> list[Block]:
-    """Render each warning for the terminal, prefixed with ``title``.
-
-    Warnings that differ only in node names and numbers are merged into one. Those of the form
-    ``NAME: text`` are merged across nodes only if NAME is among the node names in ``known``.
-    """
+    """Render one paragraph for each warning. For ``known``, see ``group_messages``."""
     grouped = group_messages(warnings, known)
     return [build_text_block(title, each, joined=index > 0) for index, each in enumerate(grouped)]
 
 
 def _get_node_and_cause(problem: Problem, known: Collection[str]) -> tuple[str, str]:
-    """Split a message such as ``node w-1: timed out`` into ``("w-1", "timed out")``.
-
-    Returns "" and the whole text if the message does not begin by naming a node, or if it begins
-    with a bare name that is not in ``known``.
-    """
+    """Split ``node w-1: timed out`` into "w-1" and "timed out". The node may be empty."""
     if not problem.node or not problem.prefix:
         return "", str(problem)
     has_name_only = problem.prefix in (f"{problem.node}: ", f"{problem.node} ")

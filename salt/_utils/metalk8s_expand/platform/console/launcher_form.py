@@ -18,8 +18,8 @@ from metalk8s_expand.platform.hints import (
     RUNNER_PREFIX,
     Command,
     Hint,
-    load_hint,
     serialize_commands,
+    split_at_commands,
 )
 
 LAUNCHER_VARIABLE = "METALK8S_EXPAND_LAUNCHER"
@@ -35,7 +35,7 @@ def adapt_text(text: str, commands: Iterable[str] = ()) -> str:
     """Adapt the runner's commands in a text, and the other Salt commands among ``commands``."""
     if not _is_launched() or "salt" not in text:
         return text
-    parts = load_hint(text, commands).split_at_commands()
+    parts = split_at_commands(text, map(Command, commands))
     return "".join(map(_adapt_part, parts))
 
 

@@ -45,13 +45,10 @@ def compress_names(names: Iterable[str]) -> list[str]:
             pattern = pattern._replace(width=0)
         groups.setdefault(pattern, []).append(int(match["digits"]))
 
-    compressed = []
-    for key, numbers in groups.items():
-        if isinstance(key, str):
-            compressed.append(key)
-        else:
-            compressed.append(_format_ranges(key, sorted(numbers)))
-    return compressed
+    return [
+        key if isinstance(key, str) else _format_ranges(key, sorted(numbers))
+        for key, numbers in groups.items()
+    ]
 
 
 def format_names(names: Sequence[str], longest: int = 200) -> str:
@@ -66,10 +63,7 @@ def format_names(names: Sequence[str], longest: int = 200) -> str:
     for name_range in ranges:
         if listed and len(", ".join([*listed, name_range])) > longest:
             break
-        if len(name_range) > longest:
-            listed.append(name_range[: longest - 1] + "…")
-        else:
-            listed.append(name_range)
+        listed.append(name_range[: longest - 1] + "…" if len(name_range) > longest else name_range)
     return _join_with_remainder(listed, len(ranges))
 
 

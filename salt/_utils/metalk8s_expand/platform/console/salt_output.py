@@ -41,10 +41,7 @@ def _reject_resource_warning(record: logging.LogRecord) -> bool:
 
 
 def uses_default_outputter(opts: Mapping[str, Any]) -> bool:
-    """Return whether results should be printed in this extension's human-readable format.
-
-    This is False if ``--out`` selects another format, such as JSON.
-    """
+    """Return False if ``--out`` selects another format, such as JSON."""
     return opts.get("output") in (None, "", OUTPUTTER)
 
 
@@ -59,24 +56,17 @@ def build_printable_result(
     """
     # An upgrade may have synced the runner and the library, but not yet the outputter.
     is_installed = has_outputter(opts, OUTPUTTER)
+    selection = {"outputter": OUTPUTTER} if is_installed else {}
     if isinstance(content, str):
-        if is_installed:
-            return {key: content, "outputter": OUTPUTTER}
-        return {key: content}
-    content = adapt_document(content)
-    if not is_installed:
-        lines = lay_out(content, get_width() - DEFAULT_OUTPUTTER_INDENT)
-        return {key: strip_styles(lines)}
-    lines = lay_out(content, get_width())
-    return {key: strip_styles(lines), "styles": locate_styles(lines), "outputter": OUTPUTTER}
+        return {key: content, **selection}
+    width = get_width() - (0 if is_installed else DEFAULT_OUTPUTTER_INDENT)
+    lines = lay_out(adapt_document(content), width)
+    styles = {"styles": locate_styles(lines)} if is_installed else {}
+    return {key: strip_styles(lines), **styles, **selection}
 
 
 def render_with_colors(opts: Mapping[str, Any], content: Sequence[Block], width: int) -> str:
-    """Render ``content`` as text with ANSI colors, to be printed while a runner is still running.
-
-    The colors come from this extension's Salt outputter, as they do for the runner's final result.
-    The text is plain if colors are disabled or the outputter cannot be loaded.
-    """
+    """Render text to print during a run, colored by the outputter as its result would be."""
     lines = lay_out(adapt_document(content), width)
     # Salt sets ``color`` only after the runner has returned, and looks only at standard output.
     colored_opts = {**opts, "color": not opts.get("no_color")}

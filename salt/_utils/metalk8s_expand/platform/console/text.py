@@ -4,6 +4,9 @@ Each command describes its output as a document: a list of blocks. A block is on
 output, with an optional title and a table or a list. ``lay_out`` wraps the blocks to the terminal's
 width and omits the end of long lists. The extension's Salt outputter then turns the styles into
 colors.
+
+Operators copy paths, URLs and commands from the output, so those are never split, even if that
+makes a line too long.
 """
 
 from __future__ import annotations
@@ -11,12 +14,11 @@ from __future__ import annotations
 import itertools
 import math
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from metalk8s_expand.platform.console.wrapping import measure_longest_unit, wrap
-from metalk8s_expand.platform.hints import Command, Hint, Message, load_hint, serialize_commands
+from metalk8s_expand.platform.hints import Command, Hint, Message, split_at_commands
 from metalk8s_expand.platform.sanitize import escape_control_chars
 
 # The width of output that does not go to a terminal.
@@ -35,12 +37,16 @@ MAX_UNBROKEN_WORD_LENGTH = 40
 # When a document is shortened, each entry is cut to this many lines.
 MAX_ENTRY_LINES = 12
 _WHITESPACE = re.compile(r"\s+")
+# Text for the terminal cannot contain this, because control characters are escaped.
+_COMMAND_MASK = "\0"
+# A word, or a quoted path with spaces.
+_WORD = re.compile(r"""\(?(?:'/[^']*'|"/[^"]*")\S*|\S+""")
 
 Style = Literal["", "title", "good", "bad", "warn", "add", "change", "remove"]
 
 
 class Segment(NamedTuple):
-    """A piece of terminal text with one style, such as "warn", which determines its color."""
+    """A piece of text with one style, which determines its color."""
 
     text: str
     style: Style = ""
@@ -65,8 +71,6 @@ class Paragraph:
 
 
 class _Cell(NamedTuple):
-    """A table cell that is ready to be wrapped."""
-
     content: Hint
     style: Style
 
@@ -99,51 +103,35 @@ class Block:
 Document = Sequence[Block]
 
 
-@dataclass(frozen=True)
-class _WrappedBlock:
-    """One section of terminal output (a title and a table or list), broken into screen lines.
-
-    It still has all of its rows or list entries. Their lines are kept apart, so that whole rows or
-    entries can be dropped from the end if the output exceeds the height limit of ``lay_out``.
-    """
-
+class _WrappedBlock(NamedTuple):
     block: Block
     # The lines of the title and the table header.
     heading: list[Line]
-    # The lines of each row or entry.
+    # The lines of each row or entry. They are kept apart, so that whole ones can be omitted.
     entries: list[list[Line]]
 
 
 def build_paragraph(*parts: Part, indent: int = 0) -> Paragraph:
-    """Build a paragraph of terminal output from strings, messages and styled pieces of text."""
     commands = Hint(*map(_to_hint, parts)).commands
     return Paragraph(tuple(_to_segment(part) for part in parts), indent, commands)
 
 
 def build_text_block(*parts: Part, joined: bool = False) -> Block:
-    """Build a section of terminal output that consists of a single paragraph.
-
-    With ``joined``, no blank line separates it from the previous section.
-    """
     return Block(build_paragraph(*parts), joined=joined)
 
 
 def build_list_block(
     title: Paragraph | None, items: Iterable[str | Message], noun: str = "entries"
 ) -> Block:
-    """Build a section of terminal output that shows ``items`` as a bulleted list.
-
-    Further lines of an item are indented below its first line. ``noun`` is used if the list has to
-    be cut short, as in "and 5 more entries".
-    """
+    """Build a bulleted list. Further lines of an item are indented below its first line."""
     entries = []
     for item in items:
-        commands = serialize_commands(item)
-        first_line, *further_lines = str(item).split("\n")
-        paragraphs = [build_paragraph("- ", load_hint(first_line, commands))]
-        for line in further_lines:
-            if line.strip():
-                paragraphs.append(build_paragraph(load_hint(line, commands), indent=4))
+        commands = Hint(item).commands
+        first, *rest = (split_at_commands(line, commands) for line in str(item).split("\n"))
+        paragraphs = [build_paragraph("- ", Hint(*first))]
+        for line in (Hint(*parts) for parts in rest):
+            if line.text.strip():
+                paragraphs.append(build_paragraph(line, indent=4))
         entries.append(tuple(paragraphs))
     return Block(title, entries=tuple(entries), noun=noun)
 
@@ -151,13 +139,9 @@ def build_list_block(
 def lay_out(
     document: Document, width: int = DEFAULT_WIDTH, height: int | None = MAX_HEIGHT
 ) -> list[Line]:
-    """Convert sections of output (``document``) to terminal lines of at most ``width`` columns.
+    """Wrap a document to ``width`` columns, and shorten its longest blocks to fit ``height`` lines.
 
-    Only a path or a command can make a line longer, because those are never split.
-
-    If there are more than ``height`` lines, the last rows or list entries of the longest sections
-    are replaced with "and N more". Titles and the first entry of each section always remain, even
-    if they exceed ``height``. With ``height=None``, nothing is omitted.
+    Titles and the first entry of each block always remain. With ``height=None``, everything does.
     """
     width = max(width, MIN_WIDTH)
     blocks = [_wrap_block(block, width) for block in document]
@@ -172,17 +156,12 @@ def lay_out(
 
 
 def strip_styles(lines: Iterable[Line]) -> str:
-    """Join lines into plain text."""
     return "\n".join(_join_text(line) for line in lines)
 
 
 def render_text(
     document: Document, width: int = DEFAULT_WIDTH, height: int | None = MAX_HEIGHT
 ) -> str:
-    """Format sections of output as one string without colors, wrapped to ``width`` columns.
-
-    Long tables and lists are cut short to fit in ``height`` lines, unless that is None.
-    """
     return strip_styles(lay_out(document, width, height))
 
 
@@ -211,7 +190,6 @@ def _to_hint(part: Part) -> Hint:
 
 
 def _clean_text(text: str) -> str:
-    """Collapse whitespace and escape control characters."""
     return escape_control_chars(" ".join(text.split()))
 
 
@@ -220,31 +198,21 @@ def _join_text(segments: Iterable[Segment]) -> str:
 
 
 def _wrap_block(block: Block, width: int) -> _WrappedBlock:
-    heading: list[Line] = []
-    if block.title is not None:
-        heading = _wrap_paragraph(block.title, width)
-
+    heading = _wrap_paragraph(block.title, width) if block.title else []
     entries: list[list[Line]] = []
     if block.rows:
         entries = _wrap_table(block.header, block.rows, width)
         if block.header:
             heading += entries.pop(0)
     for entry in block.entries:
-        lines = []
-        for paragraph in entry:
-            lines += _wrap_paragraph(paragraph, width)
-        entries.append(lines)
+        entries.append([line for paragraph in entry for line in _wrap_paragraph(paragraph, width)])
     return _WrappedBlock(block, heading, entries)
 
 
 def _join_blocks(
     blocks: Iterable[_WrappedBlock], max_block_lines: int | None, width: int
 ) -> list[Line]:
-    """Concatenate the lines of several sections of output, normally with blank lines between.
-
-    Unless ``max_block_lines`` is None, each section's table or list is cut to about that many
-    lines.
-    """
+    """Unless ``max_block_lines`` is None, each table or list is cut to about that many lines."""
     lines: list[Line] = []
     for wrapped in blocks:
         if lines and not wrapped.block.joined:
@@ -258,10 +226,7 @@ def _join_blocks(
 
 
 def _shorten_entries(wrapped: _WrappedBlock, max_lines: int, width: int) -> list[Line]:
-    """Return the lines of as many of a section's rows or list entries as fit in ``max_lines``.
-
-    The first is always included. If any are omitted, a last line says how many.
-    """
+    """Keep the first row or entry, and as many more as fit. A last line counts the rest."""
     lines: list[Line] = []
     used = 0
     for index, entry in enumerate(wrapped.entries):
@@ -300,11 +265,11 @@ def _count_screen_lines(lines: Iterable[Line], width: int) -> int:
 def _wrap_paragraph(paragraph: Paragraph, width: int) -> list[Line]:
     """Wrap a paragraph, preserving the style of each character."""
     characters = _split_characters(paragraph.segments)
-    commands = [_clean_text(command.text) for command in paragraph.commands]
-    text = load_hint(_join_text(characters).rstrip(), commands)
+    commands = [Command(_clean_text(command.text)) for command in paragraph.commands]
+    text = Hint(*split_at_commands(_join_text(characters).rstrip(), commands))
     indent = paragraph.indent
     lines = []
-    for start, end in wrap(text, width - indent, width - indent - HANGING_INDENT):
+    for start, end in _break_lines(text, width - indent, width - indent - HANGING_INDENT):
         lines.append(_merge_segments([Segment(" " * indent), *characters[start:end]]))
         indent = paragraph.indent + HANGING_INDENT
     return lines
@@ -361,7 +326,8 @@ def _fit_columns(columns: Sequence[Sequence[_Cell]], available_width: int) -> li
     word_widths = []
     for column in columns:
         widths.append(max(len(cell.content.text) for cell in column))
-        longest_word = max(1, *(measure_longest_unit(cell.content) for cell in column))
+        words = (word for cell in column for word in _find_words(cell.content))
+        longest_word = max((len(word.group()) for word in words), default=1)
         word_widths.append(min(longest_word, MAX_UNBROKEN_WORD_LENGTH))
 
     for min_widths in (word_widths, [1] * len(widths)):
@@ -377,7 +343,7 @@ def _fit_columns(columns: Sequence[Sequence[_Cell]], available_width: int) -> li
 def _wrap_row(row: Sequence[_Cell], widths: Sequence[int]) -> list[Line]:
     wrapped_cells = []
     for cell, width in zip(row, widths, strict=True):
-        spans = wrap(cell.content, width)
+        spans = _break_lines(cell.content, width, width)
         wrapped_cells.append([cell.content.text[start:end] for start, end in spans])
 
     lines = []
@@ -388,3 +354,35 @@ def _wrap_row(row: Sequence[_Cell], widths: Sequence[int]) -> list[Line]:
             segments += [Segment(text, cell.style), Segment(padding)]
         lines.append(_merge_segments(segments))
     return lines
+
+
+def _break_lines(hint: Hint, width: int, next_width: int) -> list[tuple[int, int]]:
+    """Return the start and end of each line in a text whose words are separated by single spaces.
+
+    The first line has room for ``width`` characters, and the others for ``next_width``. A path or
+    a command that does not fit gets a longer line of its own. Other words are split if necessary.
+    """
+    if len(hint.text) <= width:
+        return [(0, len(hint.text))]
+    width, next_width = max(width, 1), max(next_width, 1)
+    lines: list[tuple[int, int]] = []
+    for word in _find_words(hint):
+        start, end = word.span()
+        if lines and end - lines[-1][0] <= (width if len(lines) == 1 else next_width):
+            lines[-1] = (lines[-1][0], end)
+            continue
+        is_protected = _COMMAND_MASK in word.group() or "/" in word.group()
+        while start < end:
+            line_end = end if is_protected else min(start + (next_width if lines else width), end)
+            lines.append((start, line_end))
+            start = line_end
+    return lines or [(0, 0)]
+
+
+def _find_words(hint: Hint) -> Iterator[re.Match[str]]:
+    # With its spaces masked, a command forms one word with the punctuation around it.
+    masked = "".join(
+        _COMMAND_MASK * len(part.text) if isinstance(part, Command) else part
+        for part in hint.split_at_commands()
+    )
+    return _WORD.finditer(masked)

@@ -19,7 +19,7 @@ from typing import Any
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_name, get_uid
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.sanitize import sanitize_json
-from metalk8s_expand.runs.output.log_lines import LogLine, NodeUpdate, parse_legacy_line
+from metalk8s_expand.runs.output.log_lines import LogLine, NodeUpdate
 from metalk8s_expand.runs.steps import StepName
 
 # The ConfigMap, and the key in it that holds the record as JSON.
@@ -414,10 +414,10 @@ def _parse_lines(texts: list[str], updates: object) -> tuple[LogLine, ...]:
     """Combine the stored text of each progress line with its stored ``[node, detail]`` pair.
 
     The pairs in ``updates`` only affect the live terminal display, so a malformed one is ignored.
-    If the list is missing or has the wrong length, the pairs are extracted from the texts instead.
+    If the list is missing or has the wrong length, the lines are plain text.
     """
     if not isinstance(updates, list) or len(updates) != len(texts):
-        return tuple(parse_legacy_line(text) for text in texts)
+        return tuple(LogLine(text) for text in texts)
     lines = []
     for text, update in zip(texts, updates, strict=True):
         if isinstance(update, list) and len(update) == 2:

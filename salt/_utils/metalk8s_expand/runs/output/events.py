@@ -7,7 +7,7 @@ payloads are part of the public interface; see docs/reference.md.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, TypedDict
+from typing import Any
 
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.errors import ExpandError
@@ -16,61 +16,14 @@ TAG_PREFIX = "metalk8s_expand"
 # The bus rejects events of a megabyte, so strings are truncated. The report has the full text.
 MAX_TEXT_LENGTH = 500
 
-# A tag and one of the payloads below.
+# A tag and its payload. There, ``expansion`` is the run ID, even if the run removes a node.
 Event = tuple[str, Mapping[str, Any]]
 
 
 class StepState(StrEnum):
-    """Whether the step that a Salt event describes has started, succeeded or failed."""
-
     STARTED = "started"
     DONE = "done"
     FAILED = "failed"
-
-
-class ErrorPayload(TypedDict):
-    """The summary of an error in an event."""
-
-    # The name of the exception class.
-    type: str
-    retcode: int
-    message: str
-
-
-class StepPayload(TypedDict):
-    """The payload of a step event."""
-
-    # The run ID. The key has this name even if the run removes a node.
-    expansion: str
-    node: str
-    step: str
-    # The value of a StepState.
-    state: str
-    elapsed_s: float
-    # The ID of the step's Salt job.
-    job: str | None
-    error: ErrorPayload | None
-
-
-class StartPayload(TypedDict):
-    """The payload of the event that announces the start of a run."""
-
-    expansion: str
-    # The command and its nodes.
-    doing: str
-    host: str
-
-
-class EndPayload(TypedDict):
-    """The payload of the event that announces the end of a run."""
-
-    expansion: str
-    doing: str
-    outcome: str
-    elapsed_s: float
-    # The exit code of the command.
-    retcode: int
-    error: ErrorPayload | None
 
 
 def build_step_event(
@@ -82,11 +35,7 @@ def build_step_event(
     job: str | None = None,
     error: BaseException | None = None,
 ) -> Event:
-    """Return the tag and payload of the Salt event for a step that has started or ended.
-
-    ``run`` is the run ID, ``name`` is the step's name, and ``job`` is the ID of its Salt job.
-    """
-    payload: StepPayload = {
+    payload = {
         "expansion": run,
         "node": node,
         "step": str(name),
@@ -99,16 +48,14 @@ def build_step_event(
 
 
 def build_start_event(run: str, command: str, host: str) -> Event:
-    """Return the tag and payload of the Salt event that announces the start of a run."""
-    payload: StartPayload = {"expansion": run, "doing": command[:MAX_TEXT_LENGTH], "host": host}
+    payload = {"expansion": run, "doing": command[:MAX_TEXT_LENGTH], "host": host}
     return f"{TAG_PREFIX}/{run}/started", payload
 
 
 def build_end_event(
     run: str, command: str, outcome: str, elapsed: float, retcode: int, error: BaseException | None
 ) -> Event:
-    """Return the tag and payload of the Salt event that announces the end of a run."""
-    payload: EndPayload = {
+    payload = {
         "expansion": run,
         "doing": command[:MAX_TEXT_LENGTH],
         "outcome": str(outcome),
@@ -119,7 +66,7 @@ def build_end_event(
     return f"{TAG_PREFIX}/{run}/ended", payload
 
 
-def _summarize_error(error: BaseException | None) -> ErrorPayload | None:
+def _summarize_error(error: BaseException | None) -> dict[str, object] | None:
     if error is None:
         return None
     if isinstance(error, ExpandError):

@@ -47,11 +47,7 @@ DEFAULT_DETAILS: Mapping[str, str] = {
 
 
 def open_display(stream: TextIO) -> LiveDisplay | None:
-    """Create a live progress display on the stream.
-
-    Return None if the stream is not a terminal that can redraw lines, or if the terminal is too
-    small.
-    """
+    """Return None if the stream cannot redraw lines, or if the terminal is too small."""
     if not can_rewrite(stream, os.environ):
         return None
     block = RedrawnLines(stream)
@@ -82,14 +78,9 @@ class LiveDisplay:
         self._finished: dict[str, FinishedNode] = {}
 
     def set_detail(self, node: str, detail: str) -> None:
-        """Set the text next to a node's current step."""
         self._details[node] = escape_control_chars(detail)
 
     def start_step(self, node: str, step: str, now: float) -> None:
-        """Show that a node has started a step, and clear the message of its previous step.
-
-        This also works for steps that the run's journal does not record, such as preflight checks.
-        """
         self._details.pop(node, None)
         self._announced_steps[node] = StepInProgress(step, now)
         if len(self._announced_steps) == 1:
@@ -97,18 +88,11 @@ class LiveDisplay:
             self._last_draw_at = -math.inf
 
     def end_step(self, node: str) -> None:
-        """Forget the step that was passed to ``start_step`` for this node.
-
-        The node stays on the display for as long as the run's journal lists it as in progress.
-        """
+        """The node stays on the display for as long as the journal lists it as in progress."""
         self._announced_steps.pop(node, None)
 
     def draw(self, record: JournalRecord, now: float, force: bool = False) -> None:
-        """Redraw the display from ``record``, the run's progress at the wall-clock time ``now``.
-
-        Unless ``force`` is set, do nothing if the last redraw was less than ``REDRAW_INTERVAL_S``
-        ago. Calls from another thread or a forked process are ignored.
-        """
+        """Redraw, unless the last frame is recent, or the caller is another thread or process."""
         if threading.get_ident() != self._thread_id or os.getpid() != self._pid:
             return
         if not force and abs(now - self._last_draw_at) < REDRAW_INTERVAL_S:

@@ -32,8 +32,6 @@ RESET = "\x1b[0m"
 
 @dataclass(frozen=True)
 class ActiveNode:
-    """A node that is running a step."""
-
     name: str
     step: str
     # How long the step has been running.
@@ -44,10 +42,7 @@ class ActiveNode:
 
 @dataclass(frozen=True)
 class FinishedNode:
-    """A node that has succeeded or failed."""
-
     name: str
-    # How long the node took.
     seconds: float
     # Why the node failed. Empty if it succeeded.
     failure: str = ""
@@ -70,7 +65,6 @@ class LiveView:
 
 
 def render_live_view(view: LiveView, width: int, height: int, color: bool) -> list[str]:
-    """Return the lines to draw on a terminal of the given size."""
     # The cursor and the total take one line each.
     node_line_count = max(1, min(height - 1, MAX_LINES) - 1)
     # Active nodes have priority. If they do not all fit, one line counts the rest.
@@ -80,7 +74,8 @@ def render_live_view(view: LiveView, width: int, height: int, color: bool) -> li
     # Two lines are reserved for the counts of hidden nodes.
     finished = _select_finished_nodes(view.ended, node_line_count - len(active) - 2)
 
-    rows = [*map(_build_finished_row, finished), *map(_build_active_row, active)]
+    rows = [_build_finished_row(node) for node in finished]
+    rows += [_Row(node.name, node.step, format_timer(node.seconds), node.detail) for node in active]
     # Leave the last column empty, so that no terminal wraps a line.
     width -= 1
     header = []
@@ -117,10 +112,6 @@ def _build_finished_row(node: FinishedNode) -> _Row:
     if node.failure:
         return _Row(node.name, FAILED, "", node.failure, RED)
     return _Row(node.name, DONE, format_timer(node.seconds), "", GREEN)
-
-
-def _build_active_row(node: ActiveNode) -> _Row:
-    return _Row(node.name, node.step, format_timer(node.seconds), node.detail)
 
 
 def _format_rows(rows: Sequence[_Row], width: int, spare_line_count: int) -> list[tuple[str, str]]:

@@ -107,16 +107,10 @@ class Progress:
         self._started_monotonic = self._clock.monotonic()
 
     def elapsed(self) -> float:
-        """Return the seconds since the start of the run."""
         return self._clock.monotonic() - self._started_monotonic
 
     def event(self, event: Event) -> None:
-        """Send an event on Salt's event bus.
-
-        This does nothing until the command has acquired the cluster-wide lock.
-        """
-        tag, payload = event
-        self.bus(tag, payload)
+        self.bus(*event)
 
     def step(
         self,
@@ -130,21 +124,19 @@ class Progress:
         """Announce the start or end of a step in the debug log, the live display and an event."""
         if state != StepState.STARTED:
             self._log_step(node, step, f"{state.value} seconds={elapsed:.1f}")
+            if self._display is not None:
+                self._display.end_step(node)
         elif not job:
+            # A second "started" event only announces the job of a step that is already shown.
             self._log_step(node, step, state.value)
             if node in self._nodes_with_detail:
                 self._publish(LogLine("", NodeUpdate(node)))
-        if self._display is not None:
-            if state != StepState.STARTED:
-                self._display.end_step(node)
-            elif not job:
-                # A second "started" event only announces the job of a step that is already shown.
+            if self._display is not None:
                 self._display.start_step(node, step, self._clock.now())
-            self.tick()
+        self.tick()
         self.event(build_step_event(self.run, node, step, state, elapsed, job, error))
 
     def log_job(self, node: str, step: str, job: str) -> None:
-        """Log the ID of the Salt job that a step is about to start."""
         self._log_step(node, step, f"job job={job}")
 
     def line(self, text: str | Message) -> None:
@@ -152,28 +144,19 @@ class Progress:
         self._publish(LogLine(escape_control_chars(text)))
 
     def follow_line(self, line: LogLine) -> None:
-        """Show a progress line of a run in another process, as ``status follow=True`` does.
-
-        If there is a live display, a line about a node updates that node's row instead of being
-        printed.
-        """
+        """Show a line of a run in another process, as ``status follow=True`` does."""
         if self._display is not None and line.update is not None:
             self._display.set_detail(line.update.node, line.update.detail)
         elif line.text:
             self.line(line.text)
 
     def start_display(self, get_record: Callable[[], JournalRecord | None]) -> None:
-        """Start showing progress as lines that are redrawn in place, if stderr is a terminal.
-
-        ``get_record`` is called before each redraw, and returns the run's journal, which lists the
-        current step of each node.
-        """
+        """Redraw the steps in the run's journal in place from here on, if stderr is a terminal."""
         self._get_record = get_record
         if self._should_print and self._display is None:
             self._display = open_display(sys.stderr)
 
     def set_node_count(self, node_count: int) -> None:
-        """Tell the live display how many nodes the run will process."""
         if self._display is not None:
             self._display.total = node_count
 

@@ -1,10 +1,6 @@
-"""The report of a run that added or removed nodes, as JSON, text, HTML and a timeline.
+"""The report of a run that added or removed nodes, as JSON, text, HTML and a trace.
 
-Start at ``schema``, the JSON form, which is public. A run collects its results in the classes of
-``report``, and ``storage`` saves them. ``attempts`` saves a report for a command that ends without
-one.
-
-Every view is computed from the JSON, so it also works for the reports of earlier releases:
-``render`` for the terminal, ``timeline`` for a trace, and ``html_report`` for the page, which the
-other ``html_`` modules help to build.
+A run collects its results in the classes of ``report``, and ``storage`` saves them as JSON.
+``loader`` reads that JSON, of any release, back into typed values. ``render`` words them once, as a
+document that the terminal prints, and that ``html_report`` puts on a page with two diagrams.
 """

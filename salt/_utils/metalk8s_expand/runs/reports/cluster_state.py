@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, cast
 
+from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.cordon import CORDON_TAINT, is_cordoned
@@ -15,8 +16,6 @@ from metalk8s_expand.platform.sanitize import sanitize_json
 from metalk8s_expand.runs.reports.schema import ClusterStateData, MemberData, NodeStateData
 
 READY = "ready"
-NOT_READY = "not ready"
-NOT_DEPLOYED = "not deployed"
 
 
 def describe_cluster(
@@ -31,7 +30,6 @@ def describe_cluster(
 
 
 def describe_member(member: Member) -> MemberData:
-    """Summarize an etcd member for a report."""
     return {
         "name": member.name or "(never started)",
         "learner": member.learner,
@@ -41,32 +39,40 @@ def describe_member(member: Member) -> MemberData:
     }
 
 
-def format_tolerance(etcd: Mapping[str, Any]) -> str:
-    """Describe how many voters etcd has, needs for a quorum, and can afford to lose.
+def count_voters(state: ClusterStateData | None) -> int:
+    members = state["etcd"] if state else None
+    return sum(not member["learner"] for member in members or ())
 
-    For example: "3 voters, 3 healthy, 2 needed: tolerates 1 further failure".
-    """
-    failures = etcd["failures"]
+
+def measure_tolerance(state: ClusterStateData) -> dict[str, int]:
+    """Return the figures of ``quorum.compute_tolerance`` for the members in a report."""
+    voters = count_voters(state)
+    healthy = sum(bool(each["healthy"]) and not each["learner"] for each in state["etcd"] or ())
+    needed = quorum.compute_quorum(max(voters, 1))
+    return {"voters": voters, "healthy": healthy, "needed": needed, "failures": healthy - needed}
+
+
+def format_tolerance(etcd: Mapping[str, Any]) -> str:
+    """For example: "3 voters, 3 healthy, 2 needed: tolerates 1 further failure"."""
+    voters, margin = format_count(etcd["voters"], "voter"), format_margin(etcd["failures"])
+    return f"{voters}, {etcd['healthy']} healthy, {etcd['needed']} needed: {margin}"
+
+
+def format_margin(failures: int) -> str:
     if failures < 0:
-        tolerance = "has no quorum"
-    elif failures == 0:
-        tolerance = "tolerates no further failure"
-    else:
-        tolerance = f"tolerates {format_count(failures, 'further failure')}"
-    voters = format_count(etcd["voters"], "voter")
-    return f"{voters}, {etcd['healthy']} healthy, {etcd['needed']} needed: {tolerance}"
+        return "has no quorum"
+    if failures == 0:
+        return "tolerates no further failure"
+    return f"tolerates {format_count(failures, 'further failure')}"
 
 
 def _describe_node(node: NodeObject) -> NodeStateData:
-    taints = []
-    for taint in get_taints(node):
-        # The ``cordoned`` field already says the same.
-        if taint.get("key") != CORDON_TAINT:
-            taints.append(f"{taint.get('key')}:{taint.get('effect')}")
+    # The field ``cordoned`` says the same as its taint.
+    taints = [taint for taint in get_taints(node) if taint.get("key") != CORDON_TAINT]
     return {
         "name": get_name(node),
         "roles": list(roles.parse_roles(get_labels(node))),
-        "taints": taints,
+        "taints": [f"{taint.get('key')}:{taint.get('effect')}" for taint in taints],
         "state": _classify_node(node),
         "cordoned": is_cordoned(node),
     }
@@ -76,7 +82,5 @@ def _classify_node(node: NodeObject) -> str:
     if termination.is_terminating(node):
         return termination.STATE
     if not health.is_deployed(node):
-        return NOT_DEPLOYED
-    if health.find_ready_problems(node):
-        return NOT_READY
-    return READY
+        return "not deployed"
+    return "not ready" if health.find_ready_problems(node) else READY

@@ -8,15 +8,11 @@ from typing import Any, TypedDict
 from metalk8s_expand.platform.console.text import Block, Row, Segment, build_text_block
 from metalk8s_expand.platform.hints import RUNNER_PREFIX
 from metalk8s_expand.platform.sanitize import escape_control_chars
-from metalk8s_expand.runs.reports.render import OUTCOME_LABELS
-from metalk8s_expand.runs.reports.report import RunOutcome, classify_run
+from metalk8s_expand.runs.reports.render import label_outcome
 
 
 class HistoryEntry(TypedDict):
-    """A past run, as ``status`` returns it.
-
-    If its stored report is unreadable, only ``id`` is set.
-    """
+    """A past run. If its stored report is unreadable, only ``id`` is set."""
 
     id: str
     # Only the name of the function if its arguments were rejected.
@@ -32,7 +28,6 @@ class HistoryEntry(TypedDict):
 
 
 def summarize_run(run: str, report: Mapping[str, Any] | None) -> HistoryEntry:
-    """Summarize a past run. ``report`` is None if its stored report is unreadable."""
     if report is None:
         return HistoryEntry(
             id=run, command=None, ok=None, retcode=None, nodes=None, failed=None, elapsed=None
@@ -55,17 +50,16 @@ def render_history(entries: Sequence[HistoryEntry]) -> Block:
     if not entries:
         return build_text_block("Earlier runs: none")
     header = ("run", "command", "outcome", "nodes done", "seconds")
-    rows = tuple(_build_row(entry) for entry in reversed(entries))
+    rows = tuple(_build_history_row(entry) for entry in reversed(entries))
     return Block(header=header, rows=rows, noun="runs")
 
 
-def _build_row(entry: HistoryEntry) -> Row:
+def _build_history_row(entry: HistoryEntry) -> Row:
     if entry["ok"] is None:
         return (entry["id"], "(no readable report)", "", "", "")
 
-    outcome = classify_run(entry["ok"], entry["retcode"])
-    label = OUTCOME_LABELS[outcome]
-    if outcome is RunOutcome.FAILED:
+    label = label_outcome(entry["ok"], entry["retcode"])
+    if label.style == "bad":
         label = Segment(f"{label.text} ({entry['retcode']})", label.style)
 
     nodes_done = "none"

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import TypedDict
 
 from metalk8s_expand.platform.enums import StrEnum
-from metalk8s_expand.runs.reports.schema import PhaseData
 
 
 class PhaseName(StrEnum):
@@ -40,6 +40,13 @@ PHASE_LABELS: dict[str, str] = {
 # if they take noticeable time.
 _OFTEN_IDLE = (PhaseName.WAITING, PhaseName.SALT_SSH, PhaseName.PROXIES, PhaseName.REFERENCES)
 MIN_NOTICEABLE_S = 1.0
+
+
+class PhaseData(TypedDict):
+    # A value of ``PhaseName``. The same name may occur more than once.
+    name: str
+    started: float
+    elapsed: float
 
 
 class PhaseLog:

@@ -1,62 +1,35 @@
 """The results of adding or removing nodes: for each step, for each node and for the whole run.
 
-See ``schema`` for their JSON form.
+The keys of their JSON form are part of the public interface. Times are in seconds, and ``started``
+counts from the epoch.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import Any
 
-from metalk8s_expand.platform.enums import StrEnum
-from metalk8s_expand.platform.errors import ErrorData, ExpandError, StoppedError
+from metalk8s_expand.platform.errors import ErrorData, ExpandError
 from metalk8s_expand.platform.hints import Hint, Message, Text, serialize_commands
 from metalk8s_expand.platform.problems import Problem, serialize_details, serialize_texts
-from metalk8s_expand.runs.reports.schema import (
-    SKIPPED_CODE,
-    NodeData,
-    ReportData,
-    SnapshotData,
-    StepData,
-)
-
-
-class RunOutcome(StrEnum):
-    """How a run ended."""
-
-    SUCCEEDED = "succeeded"
-    FAILED = "failed"
-    STOPPED = "stopped"
-
-
-def classify_run(ok: bool, retcode: int | None) -> RunOutcome:
-    """Return the outcome of a run from the fields of its report."""
-    if ok:
-        return RunOutcome.SUCCEEDED
-    if retcode == StoppedError.retcode:
-        return RunOutcome.STOPPED
-    return RunOutcome.FAILED
 
 
 def build_skip_note(node: str, reason: Text) -> Problem:
-    """Return the note that a report contains for a skipped node."""
-    return Problem(SKIPPED_CODE, Hint("was skipped: ", reason), node, prefix=f"{node} ")
+    return Problem("node-skipped", Hint("was skipped: ", reason), node, prefix=f"{node} ")
 
 
 @dataclass(frozen=True)
 class StepResult:
-    """The timing and outcome of one finished step of a node, such as ``deploy``."""
+    """A finished step of a node, or one Salt state of a step, which is named "STEP: STATE"."""
 
     name: str
-    # In seconds since the epoch.
     started: float
-    # In seconds.
     elapsed: float
     ok: bool
     detail: str | Message = ""
 
-    def as_dict(self) -> StepData:
+    def as_dict(self) -> dict[str, Any]:
         return {
             "name": str(self.name),
             "started": self.started,
@@ -68,9 +41,8 @@ class StepResult:
 
 @dataclass(frozen=True)
 class NodeReport:
-    """The result of adding or removing one node: its steps, and why it failed or was skipped."""
-
     name: str
+    # Each step follows its Salt states.
     steps: tuple[StepResult, ...] = ()
     ok: bool = True
     error: ErrorData | None = None
@@ -80,10 +52,9 @@ class NodeReport:
     undone: tuple[Text, ...] = ()
     # The state in which a failed node was left.
     state: Text | None = None
-    # The names of the node's steps in the plan.
     planned_steps: tuple[str, ...] = ()
 
-    def as_dict(self) -> NodeData:
+    def as_dict(self) -> dict[str, Any]:
         return {
             "name": self.name,
             "ok": self.ok,
@@ -99,14 +70,10 @@ class NodeReport:
 
 @dataclass(frozen=True)
 class Report:
-    """The result of a run, with the result of each node."""
-
     # The run ID.
     id: str
     nodes: tuple[NodeReport, ...]
-    # In seconds since the epoch.
     started: float
-    # In seconds.
     elapsed: float
     ok: bool
     # The exit code of ``salt-run``.
@@ -117,7 +84,7 @@ class Report:
     # Why the run has failed, unless the error of a node says that.
     error: ExpandError | None = None
 
-    def as_dict(self) -> ReportData:
+    def as_dict(self) -> dict[str, Any]:
         return {
             "id": self.id,
             "ok": self.ok,
@@ -127,5 +94,5 @@ class Report:
             "nodes": [node.as_dict() for node in self.nodes],
             "notes": serialize_texts(self.notes),
             "note_details": serialize_details(self.notes),
-            "snapshot": None if self.snapshot is None else cast(SnapshotData, dict(self.snapshot)),
+            "snapshot": None if self.snapshot is None else dict(self.snapshot),
         }

@@ -35,11 +35,7 @@ def read_cluster_state(cluster: ClusterContext) -> ClusterStateData | None:
 
 
 def save_report(opts: Mapping[str, Any], report: dict[str, Any]) -> dict[str, Any]:
-    """Save the active run's report on the master as HTML and JSON, and return the updated report.
-
-    The paths of the files are added to ``report`` under the keys ``page`` (HTML) and ``log``
-    (JSON). If a file cannot be written, a note is added instead.
-    """
+    """Add the paths of the files as ``page`` and ``log``, or a note if one cannot be written."""
     run_id = str(report["id"])
     report["tracebacks"] = tracebacks.take()
     try:
@@ -63,7 +59,6 @@ def save_report(opts: Mapping[str, Any], report: dict[str, Any]) -> dict[str, An
 
 
 def save_html_report(opts: Mapping[str, Any], run_id: str, report: Mapping[str, Any]) -> Path:
-    """Render a report as HTML, save it, and return its path."""
     # Values from other systems can have any type. Render what the JSON file would contain.
     stored_form = json.loads(json.dumps(report, default=str))
     return cache.save_html_report(opts, run_id, render_html(stored_form))

@@ -8,8 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from metalk8s_expand.operations.status.node_logs import MAX_LINE_LENGTH, LogsData, sanitize_logs
-from metalk8s_expand.operations.status.render import render_logs
+from metalk8s_expand.operations.status.node_logs import (
+    MAX_LINE_LENGTH,
+    LogsData,
+    render_logs,
+    sanitize_logs,
+)
 from metalk8s_expand.platform.sanitize import escape_control_chars
 
 

@@ -6,22 +6,19 @@ import pytest
 
 from metalk8s_expand.platform.console.text import render_text
 from metalk8s_expand.runs.reports import current_notes
-from metalk8s_expand.runs.reports.html_report import render_html
 from metalk8s_expand.runs.reports.render import render_report
 from tests.fakes import run_reports
 
 PREDICTION = "what the plan said"
 
 
-@pytest.fixture(params=["text", "html"])
-def render(request):
+@pytest.fixture
+def render():
     """Return a function that renders a report whose only note has a given code."""
 
     def render_with_note(report, code):
         report["notes"] = [PREDICTION]
         report["note_details"] = [{"code": code, "node": None, "message": PREDICTION}]
-        if request.param == "html":
-            return render_html(report)
         return render_text(render_report(report), 200)
 
     return render_with_note

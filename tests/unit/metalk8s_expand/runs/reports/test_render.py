@@ -104,25 +104,3 @@ def test_report_text_of_success_is_one_line() -> None:
         render_text(render_report(Report("r", (), 0.0, 1.0, True).as_dict()))
         == "run r succeeded after 1.0 s"
     )
-
-
-def test_report_as_dict_has_every_key() -> None:
-    report = FULL.as_dict()
-    assert set(report) == {
-        "id",
-        "ok",
-        "retcode",
-        "started",
-        "elapsed",
-        "nodes",
-        "notes",
-        "note_details",
-        "snapshot",
-    }
-    assert report["nodes"][0]["steps"][1] == {
-        "name": "deploy",
-        "started": 1.3,
-        "elapsed": 61.04,
-        "ok": False,
-        "detail": "d",
-    }

@@ -8,16 +8,16 @@ import json
 import pytest
 
 from metalk8s_expand.runs.reports import timeline
-from metalk8s_expand.runs.reports.schema import load_report
+from metalk8s_expand.runs.reports.loader import load_report
 from metalk8s_expand.runs.reports.timeline import build_trace
 from tests.fakes import run_reports
 from tests.fakes.run_reports import reported, step
 
 
 def test_states_follow_one_another_and_end_with_their_step() -> None:
-    spans = timeline.build_spans(load_report(run_reports.expansion()))
-    deploy = next(span for span in spans if (span.node, span.name) == ("worker-1", "deploy"))
-    states = [span for span in spans if span.node == "worker-1" and span.parent_step == "deploy"]
+    steps = load_report(run_reports.expansion()).steps
+    deploy = next(span for span in steps if (span.node, span.name) == ("worker-1", "deploy"))
+    states = deploy.states
     assert [state.name for state in states] == ["Let worker-1 join the cluster", "Verify worker-1"]
     assert states[-1].end == pytest.approx(deploy.end)
     assert states[0].start == pytest.approx(deploy.start + 0.4)
@@ -27,15 +27,14 @@ def test_states_follow_one_another_and_end_with_their_step() -> None:
 
 def test_states_longer_than_their_step_are_scaled() -> None:
     steps = [step("deploy: a", 0.0, 30.0), step("deploy: b", 0.0, 10.0), step("deploy", 0.0, 20.0)]
-    first, second, whole = timeline.build_spans(
-        load_report({"started": run_reports.STARTED, "nodes": [reported("w", steps)]})
-    )
+    [whole] = load_report({**run_reports.expansion(), "nodes": [reported("w", steps)]}).steps
+    first, second = whole.states
     assert (first.start, first.elapsed, second.start, second.end) == pytest.approx((0, 15, 15, 20))
     assert whole.elapsed == 20
 
 
 def test_critical_path_follows_control_plane_nodes() -> None:
-    path = timeline.find_critical_path(timeline.build_spans(load_report(run_reports.expansion())))
+    path = timeline.find_critical_path(load_report(run_reports.expansion()))
     assert [f"{span.node} {span.name}" for span in path] == [
         *(f"cp-1 {name}" for name in ("check_ssh, preflight", "register", "prepare")),
         *(f"{node} {name}" for node in ("cp-1", "cp-2")
@@ -44,7 +43,7 @@ def test_critical_path_follows_control_plane_nodes() -> None:
 
 
 def test_phases_fill_the_gaps_in_the_critical_path() -> None:
-    events = build_trace(run_reports.with_phases())["traceEvents"]
+    events = build_trace(load_report(run_reports.with_phases()))["traceEvents"]
     critical = [event for event in events if event["args"].get("critical")]
     names = [event["name"] for event in sorted(critical, key=lambda event: event["ts"])]
     assert names[:4] == ["planning", "check_ssh, preflight", "etcd snapshot", "register"]
@@ -52,21 +51,21 @@ def test_phases_fill_the_gaps_in_the_critical_path() -> None:
 
 
 def test_critical_path_of_a_fleet_has_no_loop() -> None:
-    spans = timeline.build_spans(load_report(run_reports.fleet(200)))
-    path = timeline.find_critical_path(spans)
+    report = load_report(run_reports.fleet(200))
+    path = timeline.find_critical_path(report)
     starts = [span.start for span in path]
     assert starts == sorted(set(starts))
-    assert path[-1].end == max(span.end for span in timeline.select_step_spans(spans))
+    assert path[-1].end == max(span.end for span in report.steps)
     assert path[0].start == 0
 
 
 def test_run_without_steps_has_no_path() -> None:
-    assert timeline.find_critical_path(timeline.build_spans(load_report({"nodes": []}))) == []
+    assert timeline.find_critical_path(load_report({**run_reports.expansion(), "nodes": []})) == []
 
 
 def test_trace_is_a_document_of_complete_events() -> None:
     report = run_reports.failed()
-    trace = json.loads(json.dumps(build_trace(report)))
+    trace = json.loads(json.dumps(build_trace(load_report(report))))
     assert trace["otherData"] == {"id": "20261129101500", "started": run_reports.STARTED}
     threads = {
         event["tid"]: event["args"]["name"]
