@@ -176,7 +176,9 @@ def test_plan_of_changed_cluster_is_rejected(master: Master) -> None:
         master.commands.register("plan-w")
         with pytest.raises(ConflictError, match="the plan has changed") as error:
             master.commands.expand(None, plan=digest)
-        assert tuple(map(str, error.value.problems)) == ("node plan-w: steps, changes changed",)
+        [problem] = error.value.problems
+        assert (problem.code, problem.node) == ("node-plan-changed", "plan-w")
+        assert "the step register is no longer in the plan" in problem.text
 
 
 @pytest.mark.full

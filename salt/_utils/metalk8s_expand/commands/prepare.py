@@ -18,9 +18,9 @@ from metalk8s_expand.operations.expansion.planning.preview import serialize_prev
 from metalk8s_expand.operations.expansion.planning.schema import PreviewData
 from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.preflight import hosts as preflight_hosts
-from metalk8s_expand.operations.preflight.cluster_checks import check_cluster
 from metalk8s_expand.operations.preparation import planner, workflow
 from metalk8s_expand.operations.preparation.render import render_plan
+from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.hints import Command, build_command
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.runs import approvals
@@ -63,12 +63,10 @@ class Prepare(Expand):
         cluster, request, options = ctx.cluster, self.request, self.options
         with cluster.cache_reads():
             snapshot = read_snapshot(cluster)
-            errors = [check_cluster(cluster, snapshot, settings, [])]
-            plan = planner.compute_plan(cluster, snapshot, settings, request, ctx.clock)
-            errors += [
-                approvals.find_change(ctx.opts, settings, plan, options.plan),
-                plan.rejection,
-            ]
+            errors: list[ExpandError | None] = []
+            plan = planner.plan_and_check(
+                cluster, snapshot, settings, request, options.plan, ctx.clock, errors.append
+            )
             data = serialize_preview(plan, settings, request, plan.warnings)
             approvals.save(ctx.opts, plan.kind, data)
             if options.dry_run:

@@ -14,11 +14,11 @@ from typing import Any
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.platform.errors import ConflictError
-from metalk8s_expand.platform.hints import Hint
+from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.plans import AnyPlan, hash_request
+from metalk8s_expand.runs.plans import BasePlan, hash_request
 
 log = logging.getLogger(__name__)
 
@@ -43,7 +43,12 @@ def load(opts: Opts, kind: str, digest: str | None) -> Mapping[str, Any] | None:
 
 
 def find_change(
-    opts: Opts, settings: Settings, plan: AnyPlan, digest: str | None, node: str | None = None
+    opts: Opts,
+    settings: Settings,
+    plan: BasePlan,
+    digest: str | None,
+    preview_command: Command,
+    node: str | None = None,
 ) -> ConflictError | None:
     """Return an error if ``digest`` is given, and does not approve the plan.
 
@@ -65,14 +70,14 @@ def find_change(
         code="plan-changed",
         node=node,
         problems=changes,
-        hint=Hint("read the new plan: ", plan.preview_command),
+        hint=Hint("read the new plan: ", preview_command),
     )
 
 
 def begin(
     run: RunContext,
     settings: Settings,
-    plan: AnyPlan,
+    plan: BasePlan,
     digest: str | None,
     arguments: Mapping[str, Any] = {},
     redeployments: Mapping[str, str] = {},
@@ -96,7 +101,8 @@ def begin(
     run.journal.cover_nodes(names, redeployments)
     if digest and not is_resumed:
         # Another release may have computed the digest that the operator passes.
-        begun = {**plan.as_dict(), **arguments, "digest": approved.get("digest", plan.digest)}
+        begun = {**plan.serialize_begun(), **arguments}
+        begun["digest"] = approved.get("digest") or plan.digest
         save(opts, BEGUN + plan.kind, {**begun, "names": sorted(names), "request": request})
 
 

@@ -1,23 +1,25 @@
-"""Code shared by the plans for adding and removing nodes: hashing, comparing and rejecting them.
+"""What all plans share: their decisions, their digest, and what an approval covers.
 
-A plan lists the steps that a command would perform on each node. Its digest is a hash of its
-content. An operator who has reviewed a plan can pass the digest to the command, which then refuses
-to execute any other plan: see ``approvals``.
+An operator approves a plan by passing its digest to the command. That covers the plan's decisions
+and the losses that it showed, and nothing else. Each kind of plan lists them in ``list_decisions``.
+Messages are no decisions, because their wording varies. ``approvals`` stores the plans.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import asdict, fields
-from typing import Any, ClassVar, Protocol
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, fields
+from typing import Any, ClassVar
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.workloads.losses import Loss, find_unapproved
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.hints import Hint, Text
-from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.problems import Problem, to_problem
 
 # How many characters of a digest the terminal shows.
 SHORT_DIGEST_LENGTH = 12
@@ -26,35 +28,125 @@ UPDATE_PROXIES = "update-api-proxy"
 RESTART_PROXIES = "restart-api-proxy"
 
 
-class AnyPlan(Protocol):
-    """What the plans of an expansion and of a removal have in common."""
+# A plan in its JSON form. Any release may have stored it.
+SavedPlan = Mapping[str, Any]
+# Receives the result of each check of a plan. A run raises the error, and a preview collects it.
+Refuse = Callable[[ExpandError | None], None]
+# The subjects of the decisions to work on a node at all.
+ADDITION = "its addition or repair"
+REMOVAL = "its removal"
+
+
+@dataclass(frozen=True, order=True)
+class Decision:
+    """One thing that the operator approves with a plan.
+
+    Until the plan has begun, it must have the same decisions as the approved one. From then on its
+    steps get done, so it may have fewer, but no others. The last three fields are the exceptions.
+    """
+
+    # Empty if it is not about one node.
+    node: str
+    subject: str
+    value: str = ""
+    # Whether it may be gone even before the plan has begun.
+    may_lapse: bool = field(default=False, compare=False)
+    # Whether the progress of a begun plan may bring it about.
+    may_arise: bool = field(default=False, compare=False)
+    # The same, but only if the begun plan has this subject for the node.
+    arises_from: str = field(default="", compare=False)
+
+
+class BasePlan(ABC):
+    """The plan of any command that changes the cluster."""
 
     # Names the stored plans, so that a command never loads another command's.
     kind: ClassVar[str]
 
     @property
-    def digest(self) -> str:
-        """A hash of the plan's content, with which an operator can approve exactly this plan."""
-
-    @property
+    @abstractmethod
     def names(self) -> Collection[str]:
         """The nodes that the request covers, whether or not the plan changes them."""
 
     @property
+    @abstractmethod
     def terms(self) -> object:
         """The options that decide how disruptive the plan is, in a form that JSON can hold."""
 
     @property
-    def preview_command(self) -> Text:
-        """The command that prints the plan."""
+    @abstractmethod
+    def accepted_losses(self) -> Sequence[Loss]: ...
 
-    def differences(self, before: Mapping[str, Any], /, has_begun: bool) -> list[Problem]:
-        """Describe how this plan differs from an earlier one, given in its JSON form.
+    @abstractmethod
+    def serialize(self) -> SavedPlan:
+        """Return the JSON form, without the digest that is computed from it."""
 
-        If the earlier one ``has_begun``, only what it did not have counts.
-        """
+    @staticmethod
+    @abstractmethod
+    def list_decisions(plan: SavedPlan) -> Iterable[Decision]:
+        """Read the JSON form, so that the current plan and the approved one are read alike."""
 
-    def as_dict(self) -> Mapping[str, Any]: ...
+    @staticmethod
+    def list_shown_losses(plan: SavedPlan) -> Sequence[Mapping[str, Any]]:
+        return list(plan.get("accepted_losses", ()))
+
+    def serialize_begun(self) -> SavedPlan:
+        """Return the JSON form, with any keys that only matter once the plan has begun."""
+        return self.serialize()
+
+    def as_dict(self) -> dict[str, Any]:
+        content = self.serialize()
+        return {**content, "digest": self._hash(content)}
+
+    @property
+    def digest(self) -> str:
+        return self._hash(self.serialize())
+
+    def _hash(self, content: SavedPlan) -> str:
+        decisions = {(each.node, each.subject, each.value) for each in self.list_decisions(content)}
+        losses = {loss.key for loss in self.accepted_losses if loss.needs_consent}
+        return compute_digest({"decisions": sorted(decisions), "losses": sorted(losses)})
+
+    def differences(self, before: SavedPlan, has_begun: bool = False) -> list[Problem]:
+        """Describe what an approval of the plan ``before`` does not cover."""
+        approved = set(self.list_decisions(before))
+        current = set(
+            self.list_decisions(self.serialize_begun() if has_begun else self.serialize())
+        )
+        added = current - approved
+        dropped = {each for each in approved - current if not each.may_lapse and not has_begun}
+        if has_begun:
+            added = {
+                each
+                for each in added
+                if not each.may_arise and Decision(each.node, each.arises_from) not in approved
+            }
+        losses = find_unapproved(self.accepted_losses, self.list_shown_losses(before))
+        return [*_describe_changes(added, dropped), *losses]
+
+
+def _describe_changes(added: Iterable[Decision], dropped: Iterable[Decision]) -> Iterator[Problem]:
+    changes: dict[str, dict[str, str]] = {}
+    for each in sorted(added):
+        changes.setdefault(each.node, {})[each.subject] = "was not in the plan"
+    for each in sorted(dropped):
+        verbs = changes.setdefault(each.node, {})
+        verbs[each.subject] = "changed" if each.subject in verbs else "is no longer in the plan"
+    general = changes.pop("", {})
+    for node, verbs in changes.items():
+        # The details of a node that has entered or left the plan would add nothing.
+        subjects = [each for each in (ADDITION, REMOVAL) if each in verbs] or verbs
+        message = "; ".join(f"{subject} {verbs[subject]}" for subject in subjects)
+        yield Problem("node-plan-changed", message, node, f"node {node}: ")
+    if not changes:
+        yield from (to_problem(f"{subject} {verb}") for subject, verb in general.items())
+
+
+def format_value(value: object) -> str:
+    """Return a decision's value. Empty keys are left out, because another release may lack them."""
+    if isinstance(value, Mapping):
+        value = {key: each for key, each in value.items() if each}
+    return json.dumps(value, sort_keys=True)
 
 
 def compute_digest(content: Mapping[str, Any]) -> str:

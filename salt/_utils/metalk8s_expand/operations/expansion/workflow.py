@@ -21,8 +21,8 @@ from metalk8s_expand.operations.expansion.completion import (
     finish_run,
 )
 from metalk8s_expand.operations.expansion.operation import MINION_LOG, Expansion
-from metalk8s_expand.operations.expansion.options import ExpandOptions, build_expand_command
-from metalk8s_expand.operations.expansion.planning import drains, preview
+from metalk8s_expand.operations.expansion.options import ExpandOptions
+from metalk8s_expand.operations.expansion.planning import preview
 from metalk8s_expand.operations.expansion.planning.plan import (
     ExpansionPreview,
     Plan,
@@ -36,7 +36,6 @@ from metalk8s_expand.operations.expansion.scheduling.scheduler import schedule
 from metalk8s_expand.operations.expansion.verify.final_checks import run_final_checks
 from metalk8s_expand.operations.expansion.verify.pod_verification import list_untested
 from metalk8s_expand.operations.expansion.verify.recovery import find_unready_pods
-from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.preflight import hosts as preflight_hosts
 from metalk8s_expand.operations.preflight.checks.context import Severity
 from metalk8s_expand.operations.preflight.findings import PreflightResult
@@ -84,10 +83,7 @@ def plan_expansion(
     options: ExpandOptions,
     select_plan: SelectPlan | None = None,
 ) -> PlannedExpansion:
-    """Check the cluster, plan, and check the hosts. Raise if the expansion must not start.
-
-    ``select_plan``, if given, reduces the computed plan to the part that is to be run.
-    """
+    """Check the cluster, plan, and check the hosts. Raise if the expansion must not start."""
     started = run.clock.now()
     with run.keep_alive(interruptible=True), run.cluster.cache_reads():
         run.progress("", "plan", "checking the cluster")
@@ -95,30 +91,28 @@ def plan_expansion(
             run, settings.select_nodes(request.selection.resolve(settings))
         )
         snapshot = read_snapshot(run.cluster)
-        names, skipped = preview.select_nodes(run.cluster, snapshot, settings, request)
-        nodes = settings.select_nodes(names)
-        raise_if_error(
-            cluster_checks.check_cluster(run.cluster, snapshot, settings, nodes, run.earlier_jobs)
+        plan, names, _, warnings = preview.plan_and_check(
+            run.cluster,
+            snapshot,
+            settings,
+            request,
+            options,
+            run.base_clock,
+            raise_if_error,
+            run.earlier_jobs,
+            run.busy,
+            select_plan,
         )
-        plan = preview.plan_request(run.cluster, snapshot, settings, request, names, run.base_clock)
-        raise_if_error(approvals.find_change(run.cluster.opts, settings, plan, options.plan))
-        if select_plan:
-            plan = select_plan(plan)
-        raise_if_error(preview.check_plan(run.cluster, snapshot, settings, plan.without(run.busy)))
-        repeat = partial(build_expand_command, request, options)
-        raise_if_error(drains.check_consent(plan, options, repeat))
-        warnings = preview.list_warnings(run.cluster, snapshot, settings, plan)
-
         cluster_before = read_cluster_state(run.cluster)
         expansion = Expansion.create(run, settings, options)
-        record_plan_notes(expansion, plan, [*skipped.values(), *warnings])
+        record_plan_notes(expansion, plan, warnings)
         usable = select_usable_nodes(expansion, plan, started)
         if usable.deploying:
             job_cache.ensure_space(run.cluster.opts)
     # Any minion can send a request to the queue, so one never overrules an operator.
     covered = replace(usable, unchanged=()) if select_plan else plan
     run.journal.record_request(plan.removals, staying=usable.kept & covered.kept)
-    arguments = {**request.to_saved(settings, plan.names), "redeployed": plan.requested_redeploys}
+    arguments = request.to_saved(settings, plan.names)
     approvals.begin(run, settings, covered, options.plan, arguments, plan.redeployments)
     return PlannedExpansion(expansion, plan, usable, names, cluster_before)
 

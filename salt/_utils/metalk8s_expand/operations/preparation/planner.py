@@ -15,11 +15,14 @@ from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.expansion.planning.preview import select_nodes
 from metalk8s_expand.operations.expansion.planning.schema import WaveData
 from metalk8s_expand.operations.expansion.request import ExpandRequest
+from metalk8s_expand.operations.preflight.cluster_checks import check_cluster
 from metalk8s_expand.operations.queue.diagnosis import predict_early_joins
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
+from metalk8s_expand.runs import approvals
+from metalk8s_expand.runs.plans import Refuse
 from metalk8s_expand.runs.steps import StepName
 
 HOST_WAVE = "hosts"
@@ -59,7 +62,25 @@ def reject_former_nodes(plan: Plan, names: Collection[str]) -> Plan:
     return replace(plan, nodes=tuple(each.reject(blockers.get(each.name)) for each in plan.nodes))
 
 
-def compute_plan(
+def plan_and_check(
+    cluster: ClusterContext,
+    snapshot: ClusterSnapshot,
+    settings: Settings,
+    request: ExpandRequest,
+    digest: str | None,
+    clock: Clock,
+    refuse: Refuse,
+    earlier_jobs: Collection[str] = (),
+) -> PreparationPlan:
+    # No node joins, so etcd need not be able to take another member.
+    refuse(check_cluster(cluster, snapshot, settings, [], earlier_jobs))
+    plan = _compute_plan(cluster, snapshot, settings, request, clock)
+    refuse(approvals.find_change(cluster.opts, settings, plan, digest, plan.preview_command))
+    refuse(plan.rejection)
+    return plan
+
+
+def _compute_plan(
     cluster: ClusterContext,
     snapshot: ClusterSnapshot,
     settings: Settings,

@@ -14,7 +14,6 @@ from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.expansion.scheduling.failure_streak import FailureStreak
 from metalk8s_expand.operations.expansion.scheduling.scheduler import prepare_node
-from metalk8s_expand.operations.preflight.cluster_checks import check_cluster
 from metalk8s_expand.operations.preparation import planner
 from metalk8s_expand.platform.clock import Task
 from metalk8s_expand.platform.errors import DeployError, raise_if_error
@@ -40,11 +39,16 @@ def prepare_hosts(
     with run.keep_alive(interruptible=True), cluster.cache_reads():
         run.progress("", "plan", "checking the cluster")
         snapshot = read_snapshot(cluster)
-        # No node joins, so etcd need not be able to take another member.
-        raise_if_error(check_cluster(cluster, snapshot, settings, [], run.earlier_jobs))
-        plan = planner.compute_plan(cluster, snapshot, settings, request, run.base_clock)
-        raise_if_error(approvals.find_change(cluster.opts, settings, plan, options.plan))
-        raise_if_error(plan.rejection)
+        plan = planner.plan_and_check(
+            cluster,
+            snapshot,
+            settings,
+            request,
+            options.plan,
+            run.base_clock,
+            raise_if_error,
+            run.earlier_jobs,
+        )
         cluster_before = read_cluster_state(cluster)
         expansion = Expansion.create(run, settings, options)
         workflow.record_plan_notes(expansion, plan, plan.warnings)

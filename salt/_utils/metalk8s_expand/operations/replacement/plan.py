@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, Literal, TypedDict
 
@@ -10,24 +10,20 @@ from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member, format_peer_url
 from metalk8s_expand.cluster.etcd.quorum import FaultTolerance
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
-from metalk8s_expand.operations.expansion.planning.plan import ExpansionPreview
+from metalk8s_expand.cluster.workloads.losses import Loss
+from metalk8s_expand.operations.expansion.planning.plan import ExpansionPreview, Plan
 from metalk8s_expand.operations.expansion.planning.schema import PreviewData
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
 from metalk8s_expand.operations.replacement.losses import Losses
 from metalk8s_expand.operations.replacement.request import ReplacementRequest
 from metalk8s_expand.operations.replacement.rules import Observation, Order
-from metalk8s_expand.platform.errors import ErrorData, ExpandError
+from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.hints import Command
 from metalk8s_expand.platform.kubernetes.metadata import get_uid
-from metalk8s_expand.platform.problems import (
-    Problem,
-    ProblemData,
-    serialize_details,
-    serialize_texts,
-    to_problem,
-)
+from metalk8s_expand.platform.problems import Problem, serialize_details, serialize_texts
 from metalk8s_expand.platform.sanitize import sanitize
-from metalk8s_expand.runs.plans import compute_digest
+from metalk8s_expand.runs.plans import BasePlan, Decision, SavedPlan
+from metalk8s_expand.runs.steps import StepName
 
 StageAction = Literal["start", "add", "remove"]
 
@@ -58,38 +54,8 @@ class StageData(TypedDict):
     etcd: FaultTolerance
 
 
-class ReplacementData(TypedDict):
-    """The part of a plan that is copied into the report of its run."""
-
-    # The names of the old and the new node.
-    node: str
-    new: str
-    # A value of ``Order``, and why it was chosen.
-    order: str
-    reason: str
-    old: OldNodeData | None
-    stages: list[StageData]
-    lost_roles: list[str]
-    lost_labels: dict[str, str]
-    lost_taints: list[str]
-    digest: str
-
-
-class ReplacementPlanData(ReplacementData):
-    """The result of a dry run."""
-
-    # The plans of the two halves, as ``remove_node`` and ``plan`` return them.
-    removal: Mapping[str, Any]
-    expansion: PreviewData
-    warnings: list[str]
-    warning_details: list[ProblemData]
-    refusal: ErrorData | None
-    # The command with the arguments that override the blockers of the removal.
-    next_command: str | None
-
-
 @dataclass(frozen=True)
-class ReplacementPlan:
+class ReplacementPlan(BasePlan):
     """The plans of both halves of a replacement, each made for the cluster that it will meet."""
 
     request: ReplacementRequest
@@ -167,45 +133,41 @@ class ReplacementPlan:
         return self.removal.terms
 
     @property
-    def digest(self) -> str:
-        halves = {"removal": self.removal.digest, "expansion": self.expansion["digest"]}
-        return compute_digest({**self._list_decisions(), **halves})
+    def accepted_losses(self) -> list[Loss]:
+        return [*self.removal.accepted_losses, *self.addition.plan.accepted_losses]
 
-    def differences(self, before: Mapping[str, Any], has_begun: bool = False) -> list[Problem]:
-        """Describe how this plan differs from an earlier one, given in its JSON form."""
-        changes = [
-            to_problem(f"{key}: {before.get(key)}, and now {value}")
-            for key, value in self._list_decisions().items()
-            if before.get(key) != value
-            and not (has_begun and self._follows_from(key, before[key], value))
-        ]
-        return changes or [
-            *self.removal.differences(before["removal"], has_begun),
-            *self.addition.plan.differences(before["expansion"], has_begun),
-        ]
+    @staticmethod
+    def list_shown_losses(plan: SavedPlan) -> list[Mapping[str, Any]]:
+        halves = (plan["removal"], plan["expansion"])
+        return [loss for half in halves for loss in BasePlan.list_shown_losses(half)]
 
-    def _follows_from(self, key: str, begun: Any, value: Any) -> bool:
-        """Return whether the progress of a begun plan explains that a decision has changed."""
-        if key == "order":
-            return self.order is Order.ADD_ONLY or not self.addition.plan.deploying
-        if isinstance(value, dict):
-            return all(
-                each is None or each == (begun or {}).get(name) for name, each in value.items()
-            )
-        return value is None or (isinstance(value, list) and set(value) <= set(begun))
+    @staticmethod
+    def list_decisions(plan: SavedPlan) -> Iterator[Decision]:
+        name, expansion = plan["node"], plan["expansion"]
+        yield Decision(name, "its replacement", plan["new"])
+        deploys = any(
+            step["name"] == StepName.DEPLOY
+            for node in (*expansion["control_plane"], *expansion["workers"])
+            for step in node["steps"]
+        )
+        # The order means nothing once either half is done.
+        is_half_done = plan["order"] == Order.ADD_ONLY or not deploys
+        yield Decision(name, "the order", plan["order"], may_arise=is_half_done)
+        for key, value in (plan["old"] or {}).items():
+            if value is not None:
+                yield Decision(name, f"the old {key}", value)
+        for key, value in plan["lost_labels"].items():
+            yield Decision(name, f"the loss of the label {key}", value)
+        for taint in plan["lost_taints"]:
+            yield Decision(name, f"the loss of the taint {taint}")
+        yield from RemovalPlan.list_decisions(plan["removal"])
+        yield from Plan.list_decisions(expansion)
 
-    def _list_decisions(self) -> dict[str, object]:
-        """Return what the operator approves besides the two halves, by its JSON key."""
-        return {
-            "node": self.request.old,
-            "new": self.request.new,
-            "order": self.order.value,
-            "old": self.old_node,
-            "lost_labels": dict(self.losses.labels),
-            "lost_taints": list(self.losses.taints),
-        }
+    def serialize_begun(self) -> SavedPlan:
+        return {**self.serialize(), "removal": self.removal.serialize_begun()}
 
-    def summarize(self) -> ReplacementData:
+    def summarize(self) -> dict[str, object]:
+        """Return the part of the JSON form that is copied into the report of the run."""
         return {
             "node": self.request.old,
             "new": self.request.new,
@@ -216,10 +178,9 @@ class ReplacementPlan:
             "lost_roles": list(self.losses.roles),
             "lost_labels": dict(self.losses.labels),
             "lost_taints": list(self.losses.taints),
-            "digest": self.digest,
         }
 
-    def as_dict(self) -> ReplacementPlanData:
+    def serialize(self) -> SavedPlan:
         # Only the blockers of the removal have arguments that override them.
         next_command = None if self.addition.error else self.removal.next_command
         return {

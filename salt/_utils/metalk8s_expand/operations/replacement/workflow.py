@@ -70,7 +70,11 @@ def plan_replacement(
         ).compute_plan()
     raise_if_error(plan.rejection)
     digest = request.options.plan
-    raise_if_error(approvals.find_change(run.cluster.opts, settings, plan, digest, request.old))
+    raise_if_error(
+        approvals.find_change(
+            run.cluster.opts, settings, plan, digest, plan.preview_command, request.old
+        )
+    )
     if plan.addition.plan.deploying:
         job_cache.ensure_space(run.cluster.opts)
     if (plan.addition.plan.deploying and plan.observed.new.is_etcd) or plan.observed.member:
@@ -137,7 +141,7 @@ def execute_replacement(
     removes_first = plan.order is Order.REMOVE_FIRST
     first = _remove(run, settings, plan) if removes_first else _add(run, settings, plan)
     first = replace(first, cluster_before=cluster_before, phases=[*phases.as_list(), *first.phases])
-    first = first.with_details({"replacement": plan.summarize()})
+    first = first.with_details({"replacement": {**plan.summarize(), "digest": plan.digest}})
     yield first.with_notes(*plan.notes, *plan.warnings)
     # Once the old node is gone, a failed cleanup must not keep its replacement out.
     if not first.report.ok and "removed" not in first.details:

@@ -306,10 +306,10 @@ def test_differences_of_plans_name_each_changed_node() -> None:
         ["w-1", "w-2", "cp-1"],
         {"w-2": HEALTHY},
     )
-    assert serialize_texts(now.differences(before)) == [
-        "node w-2: no step is needed any longer",
-        "node cp-1: was not in the plan, and now needs steps",
-        "node w-1: steps, changes changed",
+    assert sorted(serialize_texts(now.differences(before))) == [
+        "node cp-1: its addition or repair was not in the plan",
+        "node w-1: the update of its Node changed; the step register is no longer in the plan",
+        "node w-2: its addition or repair is no longer in the plan",
     ]
     assert now.differences(now.as_dict()) == []
 

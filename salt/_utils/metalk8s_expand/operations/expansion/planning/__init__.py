@@ -6,6 +6,5 @@ give each node the steps that it has a reason to run. ``pending_work`` adds what
 steps, including what the journal says that earlier runs have left, and ``drains`` what
 would be lost.
 
-``schema`` is the plan's JSON form. ``render`` prints that, and ``identity`` selects the parts that
-the digest covers.
+``schema`` is the plan's JSON form. ``render`` prints that.
 """

@@ -11,21 +11,16 @@ away by itself. For example, the kubelet waits up to five minutes to restart a c
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, ClassVar, cast
 
 from metalk8s_expand.cluster.nodes.manifest import Change
 from metalk8s_expand.cluster.nodes.roles import MASTER, format_label_key
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.cluster.workloads.losses import Consent, Loss, find_unapproved
+from metalk8s_expand.cluster.workloads.losses import Consent, Loss
 from metalk8s_expand.deployments.health.pod_network import PodNetworkStatus
 from metalk8s_expand.deployments.interface.traits import Adjustments, EtcdJoin, Traits
-from metalk8s_expand.operations.expansion.planning.identity import (
-    compute_identity,
-    describe_additions,
-    describe_differences,
-)
 from metalk8s_expand.operations.expansion.planning.schema import (
     CONTROL_PLANE_WAVE,
     DELAYED_WORKER_WAVE,
@@ -35,7 +30,6 @@ from metalk8s_expand.operations.expansion.planning.schema import (
     ChangeData,
     NodePlanData,
     PlanContent,
-    PlanData,
     PreviewData,
     SharedChangeData,
     SshData,
@@ -45,15 +39,27 @@ from metalk8s_expand.operations.expansion.step_reasons import RoleChange
 from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.operations.registration.blockers import REDEPLOY_REQUIRED_CODE
 from metalk8s_expand.operations.registration.evictions import SchedulingChange
-from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, SettingsError
 from metalk8s_expand.platform.hints import Command, Hint, Text, build_command, serialize_commands
 from metalk8s_expand.platform.kubernetes.types import PodObject
 from metalk8s_expand.platform.problems import Problem, serialize_texts, to_problem
 from metalk8s_expand.runs.options import DRAIN_TIMEOUT_S
-from metalk8s_expand.runs.plans import build_rejection, compute_digest
+from metalk8s_expand.runs.plans import (
+    ADDITION,
+    RESTART_PROXIES,
+    UPDATE_PROXIES,
+    BasePlan,
+    Decision,
+    SavedPlan,
+    build_rejection,
+    format_value,
+)
 from metalk8s_expand.runs.steps import PlannedStep, Step, StepName
 from metalk8s_expand.runs.unfinished_removals import Removals
+
+SSH_ANNOTATION_PATH_PREFIX = "metadata.annotations[metalk8s.scality.com/ssh-"
+# The other steps only finish what an interrupted one has left.
+DISRUPTIVE_STEPS = (StepName.DEPLOY, StepName.DRAIN, StepName.REVERT_ROLES)
 
 
 @dataclass(frozen=True)
@@ -210,7 +216,7 @@ class NodePlan:
 
 
 @dataclass(frozen=True)
-class Plan:
+class Plan(BasePlan):
     """What an expansion will do for all selected nodes, and in which order.
 
     Control-plane nodes join one at a time. Workers are deployed concurrently with them, unless
@@ -461,28 +467,39 @@ class Plan:
             hint = Hint("add the roles: ", command)
         return build_rejection(self.preview_command, error_class, ", ".join(names), blockers, hint)
 
-    @property
-    def digest(self) -> str:
-        """A hash of what the plan does. ``expand plan=DIGEST`` runs only a plan that matches it.
-
-        ``identity.py`` explains what the hash covers.
-        """
-        return compute_digest(compute_identity(self._serialize_content()))
-
     def build_preview_command(self, name: str) -> Command:
         return build_command("plan", name)
 
-    def differences(self, before: Mapping[str, Any], has_begun: bool = False) -> list[Problem]:
-        """Describe how this plan differs from a saved one, which ``as_dict`` returned earlier."""
+    @staticmethod
+    def list_decisions(plan: SavedPlan) -> Iterator[Decision]:
+        nodes = [*plan.get("control_plane", ()), *plan.get("workers", ())]
+        names = sorted([*(node["node"] for node in nodes), *plan.get("unchanged", ())])
+        yield Decision("", "the selection of nodes", format_value(names), may_arise=True)
+        # What the Salt master can run at once varies, and with it whether the workers wait.
+        waves = [
+            (
+                WORKER_WAVE if wave["title"] == DELAYED_WORKER_WAVE else wave["title"],
+                wave.get("wanted", wave["at_once"]),
+                wave["nodes"],
+            )
+            for wave in plan.get("waves", ())
+        ]
+        yield Decision("", "the order of the nodes", format_value(waves), may_arise=True)
+        for node in nodes:
+            yield from _list_node_decisions(node)
         # A node that was to be added, or to get roles, has the same steps once it is in service.
-        if has_begun and (names := {*self.requested_redeploys} - {*before.get("redeployed", ())}):
-            return [to_problem(f"{format_first_names(sorted(names))} would be deployed again")]
-        describe = describe_additions if has_begun else describe_differences
-        changes = describe(cast(PlanContent, before), self._serialize_content())
-        return changes + find_unapproved(self.accepted_losses, before.get("accepted_losses", ()))
+        for name in plan.get("redeployed", ()):
+            yield Decision(name, "another deployment", may_lapse=True)
+        # The approved steps leave work behind, and make proxies outdated. A restart is disruptive.
+        for kind, affected in (plan.get("pending_work") or {}).items():
+            cause = "" if kind == RESTART_PROXIES else ADDITION
+            for name in affected:
+                yield Decision(
+                    name, kind, may_lapse=True, may_arise=kind == UPDATE_PROXIES, arises_from=cause
+                )
 
-    def as_dict(self) -> PlanData:
-        return {**self._serialize_content(), "digest": self.digest}
+    def serialize_begun(self) -> SavedPlan:
+        return {**self.serialize(), "redeployed": self.requested_redeploys}
 
     def summarize_changes(self) -> list[SharedChangeData]:
         """Return each change once with all its nodes, because large fleets share most changes."""
@@ -525,7 +542,7 @@ class Plan:
         """Return a copy with only the plans of these nodes."""
         return self.without({plan.name for plan in self.nodes}.difference(names))
 
-    def _serialize_content(self) -> PlanContent:
+    def serialize(self) -> PlanContent:
         return {
             "waves": self.waves,
             "control_plane": [plan.as_dict() for plan in self.control_plane],
@@ -559,6 +576,40 @@ SelectPlan = Callable[[Plan], Plan]
 def adds_etcd_member(plan: Plan) -> bool:
     """Return whether the plan deploys a node that has the etcd role."""
     return any(node_plan.deploys_etcd for node_plan in plan.nodes)
+
+
+def _list_node_decisions(node: Mapping[str, Any]) -> Iterator[Decision]:
+    name = node["node"]
+    # The deployment would do the work of ``prepare``, too.
+    steps = {step["name"] for step in node["steps"]} - {StepName.PREPARE}
+    if node["refused"]:
+        yield Decision(name, "its refusal", may_arise=True)
+    elif {step["name"] for step in node["steps"]} <= {StepName.VERIFY}:
+        # The run only waits for it, so it counts as unchanged.
+        return
+    else:
+        yield Decision(name, ADDITION)
+        if etcd_join := node.get("adjustments", {}).get("etcd_join"):
+            yield Decision(name, "its way to join etcd", str(etcd_join))
+    for step in steps:
+        yield Decision(name, f"the step {step}", may_arise=step not in DISRUPTIVE_STEPS)
+    # The key "ssh" already has the values of these annotations, regardless of their spelling.
+    changes = [
+        each for each in node["changes"] if not each["path"].startswith(SSH_ANNOTATION_PATH_PREFIX)
+    ]
+    # A plan only counts as begun while the declaration stays the same.
+    yield Decision(name, "the update of its Node", format_value(changes), may_arise=True)
+    for key in (
+        "address",
+        "profile",
+        "roles",
+        "added_roles",
+        "version",
+        "ssh",
+        "skip",
+        "adjustments",
+    ):
+        yield Decision(name, key, format_value(node.get(key) or None), may_arise=True)
 
 
 def _list_changed_nodes(plans: Iterable[NodePlan]) -> list[str]:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import cast
+from typing import NamedTuple, cast
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
@@ -22,6 +22,7 @@ from metalk8s_expand.operations.expansion.planning.pending_work import add_pendi
 from metalk8s_expand.operations.expansion.planning.plan import (
     ExpansionPreview,
     Plan,
+    SelectPlan,
     adds_etcd_member,
 )
 from metalk8s_expand.operations.expansion.planning.schema import PreviewData
@@ -37,7 +38,58 @@ from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.reader import describe_removals, read_journal
 from metalk8s_expand.runs.output.progress import Progress
+from metalk8s_expand.runs.plans import Refuse
 from metalk8s_expand.runs.unfinished_removals import find_left_out
+
+
+class CheckedPlan(NamedTuple):
+    plan: Plan
+    # The results of ``select_nodes``.
+    names: tuple[str, ...] | None
+    skipped: dict[str, Problem]
+    warnings: list[Problem]
+
+
+def plan_and_check(
+    cluster: ClusterContext,
+    snapshot: ClusterSnapshot,
+    settings: Settings,
+    request: ExpandRequest,
+    options: ExpandOptions,
+    clock: Clock,
+    refuse: Refuse,
+    earlier_jobs: Collection[str] = (),
+    busy: Collection[str] = (),
+    select_plan: SelectPlan | None = None,
+) -> CheckedPlan:
+    """Plan an expansion, and make every check that does not need its hosts.
+
+    ``select_plan``, if given, reduces the computed plan to the part that is to be run.
+    """
+    names, skipped = select_nodes(cluster, snapshot, settings, request)
+    nodes = settings.select_nodes(names)
+    refuse(cluster_checks.check_cluster(cluster, snapshot, settings, nodes, earlier_jobs))
+
+    undeclared = names if names and request.overrides else ()
+    plan = planner.compute_plan(
+        cluster, snapshot, settings, names, clock, request.options, undeclared
+    )
+    plan = replace(plan, preview_command=request.build_preview_command("plan"))
+    plan = add_pending_work(cluster, snapshot, settings, plan)
+    refuse(approvals.find_change(cluster.opts, settings, plan, options.plan, plan.preview_command))
+    if select_plan:
+        plan = select_plan(plan)
+
+    idle = plan.without(busy)
+    refuse(
+        idle.rejection
+        or voter_restarts.find_error(cluster, snapshot.members or (), idle.nodes)
+        or check_ca_minion(cluster, settings, idle)
+    )
+    refuse(drains.check_consent(plan, options, partial(build_expand_command, request, options)))
+    warnings = [*skipped.values(), *find_warnings(cluster, snapshot, settings, plan)]
+    warnings += describe_unresponsive_minions(cluster, snapshot, settings, plan)
+    return CheckedPlan(plan, names, skipped, warnings)
 
 
 def preview_expansion(
@@ -59,18 +111,13 @@ def preview_expansion(
     changed. A caller that already holds the lock passes its ``run``. Without a ``snapshot``, the
     cluster is planned as it is now.
     """
-    earlier_jobs = run.earlier_jobs if run else ()
+    errors: list[ExpandError | None] = []
     with cluster.cache_reads():
         snapshot = snapshot or read_snapshot(cluster)
-        names, skipped = select_nodes(cluster, snapshot, settings, request)
-        nodes = settings.select_nodes(names)
-        errors = [cluster_checks.check_cluster(cluster, snapshot, settings, nodes, earlier_jobs)]
-        plan = plan_request(cluster, snapshot, settings, request, names, clock)
-        errors.append(approvals.find_change(cluster.opts, settings, plan, options.plan))
-        errors.append(check_plan(cluster, snapshot, settings, plan))
-        repeat = partial(build_expand_command, request, options)
-        errors.append(drains.check_consent(plan, options, repeat))
-        warnings = [*skipped.values(), *list_warnings(cluster, snapshot, settings, plan)]
+        earlier_jobs = run.earlier_jobs if run else ()
+        plan, _, skipped, warnings = plan_and_check(
+            cluster, snapshot, settings, request, options, clock, errors.append, earlier_jobs
+        )
         if save:
             # A report must not have this advice, because its run may have undone the removal.
             removals = describe_removals(cluster, plan.removals, clock.now())
@@ -121,38 +168,3 @@ def select_nodes(
     exact = set(request.selection.nodes or ())
     skipped = {name: left_out[name] for name in selected if name in left_out and name not in exact}
     return tuple(name for name in selected if name not in skipped) if skipped else names, skipped
-
-
-def plan_request(
-    cluster: ClusterContext,
-    snapshot: ClusterSnapshot,
-    settings: Settings,
-    request: ExpandRequest,
-    names: Sequence[str] | None,
-    clock: Clock,
-) -> Plan:
-    """Plan the steps of the nodes from ``select_nodes``, and the work that follows them."""
-    undeclared = names if names and request.overrides else ()
-    plan = planner.compute_plan(
-        cluster, snapshot, settings, names, clock, request.options, undeclared
-    )
-    plan = replace(plan, preview_command=request.build_preview_command("plan"))
-    return add_pending_work(cluster, snapshot, settings, plan)
-
-
-def check_plan(
-    cluster: ClusterContext, snapshot: ClusterSnapshot, settings: Settings, plan: Plan
-) -> ExpandError | None:
-    """Return the first reason why the plan must not start, or None."""
-    return (
-        plan.rejection
-        or voter_restarts.find_error(cluster, snapshot.members or (), plan.nodes)
-        or check_ca_minion(cluster, settings, plan)
-    )
-
-
-def list_warnings(
-    cluster: ClusterContext, snapshot: ClusterSnapshot, settings: Settings, plan: Plan
-) -> list[Problem]:
-    warnings = find_warnings(cluster, snapshot, settings, plan)
-    return warnings + describe_unresponsive_minions(cluster, snapshot, settings, plan)

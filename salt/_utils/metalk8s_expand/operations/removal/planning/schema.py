@@ -62,7 +62,6 @@ class NodeRemovalPlanData(FindingsData):
 class SummaryData(FindingsData):
     """The keys that a plan has for any number of nodes."""
 
-    digest: str
     next_command: str | None
     # What the operator can do instead of that command.
     remedy: str | None
