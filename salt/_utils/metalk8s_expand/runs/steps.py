@@ -70,6 +70,8 @@ class Step:
     is_needed_now: Callable[..., Generator[float, None, bool] | bool] | None = None
     # Whether the step changes the node or its host.
     changes: bool = True
+    # What a printed plan says that the step does, if its reason does not. May contain "{reason}".
+    action: str = ""
 
 
 class PlannedStepData(TypedDict):

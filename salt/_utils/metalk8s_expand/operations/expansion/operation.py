@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
@@ -35,6 +36,27 @@ MINION_LOG = "/var/log/salt/minion on the node"
 
 
 @dataclass
+class NodeState:
+    """What the steps of one node have found and done so far."""
+
+    # The preflight's facts about its host, if it has the etcd role.
+    etcd_host_facts: HostFacts | None = None
+    # Whether the preflight found a kubelet or credentials of an earlier deployment.
+    is_former_node: bool = False
+    # Whether it found grains or salt-ssh's directory.
+    has_salt_leftovers: bool = False
+    # Whether it keeps an operator's cordon.
+    stays_cordoned: bool = False
+    # Whether this run, or one that it resumes, has created a Node on which no kubelet has reported.
+    is_created: bool = False
+    # Whether its API proxy counts as outdated until its deployment has rewritten it.
+    has_stale_proxy: bool = False
+    # Whether its prepare step, and whether its last step, has succeeded in this run.
+    is_prepared: bool = False
+    is_finished: bool = False
+
+
+@dataclass
 class Expansion(Operation):
     """The state and results of one ``expand`` run, shared by the steps of all its nodes.
 
@@ -45,34 +67,19 @@ class Expansion(Operation):
     orchestrations: Orchestrations = field(kw_only=True)
     # Detects whether kubelets have renewed their Leases since the run started.
     heartbeats: HeartbeatWatch = field(kw_only=True)
-    # Nodes created by this run, or by the run that it resumes, whose kubelet has not reported yet.
-    created: set[str] = field(default_factory=set)
+    nodes: defaultdict[str, NodeState] = field(default_factory=lambda: defaultdict(NodeState))
     # Nodes that an earlier run has begun to add, without reporting their follow-up.
     resumed: frozenset[str] = frozenset()
     # The peer URLs of the plan's learners that have yet to be cleaned up, by node.
     leftover_learners: dict[str, str] = field(default_factory=dict)
-    # The nodes whose API proxy counts as outdated until their deployment has rewritten it.
-    returning: set[str] = field(default_factory=set)
-    # Nodes whose prepare step has succeeded in this run.
-    prepared: set[str] = field(default_factory=set)
-    # Hosts on which the preflight found a kubelet or credentials of an earlier deployment.
-    former_nodes: set[str] = field(default_factory=set)
-    # Hosts on which it found grains or salt-ssh's directory.
-    salt_leftovers: set[str] = field(default_factory=set)
     # Nodes that have to be left cordoned if they fail, because their verification has not ended.
     unverified: set[str] = field(default_factory=set)
-    # Nodes that keep an operator's cordon.
-    cordoned: set[str | None] = field(default_factory=set)
     # The whole plan, once its execution has begun.
     plan: Plan = field(default_factory=Plan)
-    # Nodes whose last step has succeeded.
-    finished: set[str] = field(default_factory=set)
     # The plans that have been passed to the scheduler so far.
     plans: dict[str, NodePlan] = field(default_factory=dict)
     # The etcd learners that this run has added.
     learners: dict[str, Learner] = field(default_factory=dict)
-    # The facts that the preflight checks collected from etcd hosts.
-    etcd_host_facts: dict[str, HostFacts] = field(default_factory=dict)
     # Whether a monitor reports on the Pod network, so that it can be verified.
     monitors_pod_network: bool = False
     # The result of each node's latest Pod test, which is None if it passed.
@@ -87,15 +94,17 @@ class Expansion(Operation):
         The journal may list Nodes that an interrupted run created and no kubelet has reported on.
         They count as created by this run, so that it can delete them if their deployment fails.
         """
-        return cls(
+        expansion = cls(
             replace(run, ensure_alone=running_operations.watch(run)),
             settings,
             orchestrations=run.cluster.orchestrations(declared=len(settings.nodes)),
             heartbeats=watch_heartbeats(run.cluster.kube),
-            created=set(run.journal.record.created),
             resumed=frozenset(run.journal.record.joining),
             options=options,
         )
+        for name in run.journal.record.created:
+            expansion.nodes[name].is_created = True
+        return expansion
 
     @cached_property
     def phases(self) -> PhaseLog:
@@ -137,7 +146,7 @@ class Expansion(Operation):
         )
 
     def is_prepared(self, name: str) -> bool:
-        return self.plans[name].is_prepared or name in self.prepared
+        return self.plans[name].is_prepared or self.nodes[name].is_prepared
 
     def is_unsuccessful(self, name: str) -> bool:
         return name in self.errors or name in self.skipped
@@ -158,8 +167,7 @@ class Expansion(Operation):
     def record_host_checks(self, plan: Plan, hosts: PreflightResult) -> None:
         """Add each host's SSH and preflight results to the report, and send them as Salt events.
 
-        An unreachable host gets no preflight event. This also sets ``skipped`` to the hosts that
-        failed, and saves the facts that were collected from etcd hosts in ``etcd_host_facts``.
+        An unreachable host gets no preflight event. The hosts that failed are skipped.
         """
         progress = self.run.progress
 
@@ -176,9 +184,11 @@ class Expansion(Operation):
                 error = None if has_passed else PreflightError(hosts.reasons[name])
                 publish(name, StepName.PREFLIGHT, error)
             if node.is_etcd and name in hosts.facts:
-                self.etcd_host_facts[name] = hosts.facts[name]
-        self.salt_leftovers = {name for name in hosts.facts if hosts.facts[name].get("salt_paths")}
-        self.former_nodes = set(hosts.former_nodes)
+                self.nodes[name].etcd_host_facts = hosts.facts[name]
+        for name, facts in hosts.facts.items():
+            self.nodes[name].has_salt_leftovers = bool(facts.get("salt_paths"))
+        for name in hosts.former_nodes:
+            self.nodes[name].is_former_node = True
         self.skipped = dict(hosts.reasons)
 
 

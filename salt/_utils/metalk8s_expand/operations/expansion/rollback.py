@@ -84,7 +84,7 @@ def clean_up_failed(expansion: Expansion, node: NodeSpec) -> Task[None]:
     notes = expansion.rolled_back.setdefault(node.name, [])
     node_plan = expansion.plans[node.name]
     added_roles = node_plan.role_change.added
-    may_have_joined = node.name in expansion.prepared or not node_plan.prepares_ahead
+    may_have_joined = expansion.nodes[node.name].is_prepared or not node_plan.prepares_ahead
     if node.name in expansion.unverified and not isinstance(error, LockLostError):
         try:
             yield from cordons.hold(expansion, node.name, cordons.FAILURE_TIMEOUT_S)
@@ -188,7 +188,7 @@ def roll_back(expansion: Expansion, node: NodeSpec, keeps_node: bool = False) ->
         may_have_member = node.is_etcd and not goes_with_role
         if may_have_member and (outcome := (yield from remove_unstarted_member(run, node))):
             notes.append(outcome)
-        may_delete_node = node.name in expansion.created and not keeps_node
+        may_delete_node = expansion.nodes[node.name].is_created and not keeps_node
         if may_delete_node and (outcome := delete_node_without_kubelet(expansion, node)):
             notes.append(outcome)
     except ExpandError as error:

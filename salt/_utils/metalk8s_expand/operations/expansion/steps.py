@@ -85,7 +85,7 @@ def register_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     kube = expansion.run.cluster.kube
     node_obj = kube.node(node.name)
     if node_registration.may_have_stale_proxy(expansion.run.cluster, node.name, node_obj):
-        expansion.returning.add(node.name)
+        expansion.nodes[node.name].has_stale_proxy = True
     if node_obj is None:
         yield from wait_for_orphaned_pods(expansion.run, node.name)
     if expansion.plans[node.name].has_step(StepName.DEPLOY):
@@ -93,14 +93,14 @@ def register_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
         yield from expansion.hosts.ensure_only_host(node, StepName.REGISTER, is_prepared)
     if node_obj is None:
         expansion.run.journal.node_created(node.name)
-        expansion.created.add(node.name)
+        expansion.nodes[node.name].is_created = True
     elif expansion.plans[node.name].is_joining:
         # Its kubelet or an operator may have created it, and its labels attract workloads.
         yield from cordons.hold(expansion, node.name)
     node_registration.register(
         kube,
         node,
-        is_proxy_stale=node.name in expansion.returning,
+        is_proxy_stale=expansion.nodes[node.name].has_stale_proxy,
         may_stop=expansion.may_stop,
     )
 
@@ -132,7 +132,7 @@ def prepare_host(expansion: Expansion, node: NodeSpec) -> Task[None]:
         yield from _prepare_ahead(expansion, node)
     else:
         yield from run_orchestration(expansion, node, StepName.PREPARE, PREPARATION, dict)
-    expansion.prepared.add(node.name)
+    expansion.nodes[node.name].is_prepared = True
 
 
 def _prepare_ahead(expansion: Expansion, node: NodeSpec) -> Task[None]:
@@ -143,7 +143,7 @@ def _prepare_ahead(expansion: Expansion, node: NodeSpec) -> Task[None]:
     traits = expansion.plans[node.name].traits
     yield from master_delays.wait_for_services(run, node, StepName.PREPARE, traits)
     # A host that has the cluster's secrets never counts as prepared.
-    is_new = node.name not in expansion.former_nodes
+    is_new = not expansion.nodes[node.name].is_former_node
     if is_new:
         prepared_hosts.mark_started(run.cluster, node)
     _set_up_salt_ssh(expansion, node)
@@ -160,7 +160,7 @@ def _set_up_salt_ssh(expansion: Expansion, node: NodeSpec) -> None:
     run = expansion.run
     if expansion.plans[node.name].traits.uses_salt_ssh:
         roster.store_entry(run.cluster.opts, expansion.settings, node, node.name)
-    if node.name in expansion.salt_leftovers and not expansion.is_prepared(node.name):
+    if expansion.nodes[node.name].has_salt_leftovers and not expansion.is_prepared(node.name):
         get_installer(run.cluster, node).clear_salt_leftovers(run, expansion.settings, node)
 
 
@@ -175,7 +175,7 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     journal = expansion.run.journal
     node_plan = expansion.plans[node.name]
     options = dict(node_plan.traits.options)
-    if node.name in expansion.prepared:
+    if expansion.nodes[node.name].is_prepared:
         options["prepared"] = True
     adjustments = node_plan.adjustments
     no_ops = node_plan.no_ops
@@ -241,12 +241,12 @@ def _record_success(expansion: Expansion, node: NodeSpec) -> None:
     journal = expansion.run.journal
     if expansion.plans[node.name].traits.uses_salt_ssh:
         roster.delete_entry(expansion.run.cluster.opts, node.name)
-    expansion.created.discard(node.name)
+    expansion.nodes[node.name].is_created = False
     journal.forget_created_node(node.name)
     journal.clear_unfinished(node.name)
     with expansion.attempt(f"the update of the former hosts of {node.name}"):
         abandoned_hosts.forget_current(expansion.run.cluster, node.name)
-    if node.name in expansion.returning:
+    if expansion.nodes[node.name].has_stale_proxy:
         with expansion.attempt(f"the removal of the API proxy label of {node.name}"):
             unmark_stale(expansion.run.cluster.kube, [node.name])
 
@@ -259,7 +259,8 @@ def _set_up_etcd_member(expansion: Expansion, node: NodeSpec, etcd_join: EtcdJoi
     adds a learner if ``etcd_join`` requests one.
     """
     run = expansion.run
-    facts = expansion.etcd_host_facts[node.name]
+    facts = expansion.nodes[node.name].etcd_host_facts
+    assert facts is not None, "a host is only deployed after its preflight"
     other_addresses = set(facts.get("addresses") or ()) - {node.address}
     installer = get_installer(run.cluster, node)
     # The address is read on every poll, and each new client would load Salt's cache module.

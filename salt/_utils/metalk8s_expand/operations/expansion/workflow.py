@@ -227,7 +227,9 @@ def record_plan_notes(expansion: Expansion, plan: Plan, warnings: Sequence[Probl
         label_with_node(UNCHANGED_CODE, name, "nothing to change") for name in plan.unchanged
     ]
     expansion.notes += warnings
-    expansion.cordoned = {each.node for each in warnings if each.code == "node-cordoned"}
+    for each in warnings:
+        if each.code == "node-cordoned" and each.node:
+            expansion.nodes[each.node].stays_cordoned = True
     for warning in plan.warnings:
         expansion.run.progress("", "warning", warning)
 

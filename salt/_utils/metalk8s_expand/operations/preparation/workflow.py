@@ -54,22 +54,30 @@ def prepare_hosts(
         workflow.record_plan_notes(expansion, plan, plan.warnings)
         usable = workflow.select_usable_nodes(expansion, plan, started)
 
-    usable = planner.reject_former_nodes(usable, expansion.former_nodes)
+    former_nodes = [name for name, state in expansion.nodes.items() if state.is_former_node]
+    usable = planner.reject_former_nodes(usable, former_nodes)
     changing = workflow.select_nodes_to_change(expansion, usable)
     if changing.nodes:
         approvals.begin(run, settings, plan, options.plan, request.to_saved(settings, plan.names))
         _prepare_all(expansion, changing)
         with expansion.require("the final check of the hosts", is_check=True):
-            _fail_lost_hosts(expansion, sorted(expansion.prepared.union(plan.prepared)))
+            _fail_lost_hosts(expansion, _list_prepared(expansion, plan))
 
     report = expansion.build_report(expansion.build_node_reports(plan), bool(run.stop_requested()))
     details: ReportDetails = {
         "unchanged_nodes": list(plan.unchanged),
-        "prepared": sorted(expansion.prepared.union(plan.prepared) - expansion.errors.keys()),
+        "prepared": [
+            name for name in _list_prepared(expansion, plan) if name not in expansion.errors
+        ],
     }
     return OperationResult(
         report, plan.is_empty, expansion.phases.as_list(), details, cluster_before
     )
+
+
+def _list_prepared(expansion: Expansion, plan: planner.PreparationPlan) -> list[str]:
+    prepared = {name for name, state in expansion.nodes.items() if state.is_prepared}
+    return sorted(prepared.union(plan.prepared))
 
 
 def _fail_lost_hosts(expansion: Expansion, names: Sequence[str]) -> None:
@@ -99,7 +107,7 @@ def _prepare_all(expansion: Expansion, plan: Plan) -> None:
 
     def prepare(node: NodeSpec) -> Task[None]:
         yield from prepare_node(expansion, node, streak)
-        if node.name in expansion.prepared:
+        if expansion.nodes[node.name].is_prepared:
             run.journal.node_finished(node.name)
 
     tasks = {node_plan.name: prepare(node_plan.node) for node_plan in plan.nodes}

@@ -561,7 +561,7 @@ class TestRollback:
     def test_node_created_by_an_interrupted_run_is_deleted(self, setting: Any) -> None:
         scenario = setting(node("w-1"))
         scenario.kube.create_node(manifest.build_new_node_object(scenario.nodes[0]))
-        scenario.expansion.created = {"w-1"}
+        scenario.expansion.nodes["w-1"].is_created = True
         scenario.jobs.returns = {"w-1": FAILURE}
         scenario.execute()
         assert "w-1" not in scenario.kube.nodes_by_name

@@ -18,7 +18,7 @@ from metalk8s_expand.runs.output.wait_notice import WaitNotice
 CONTROLLER_MANAGER = "kube-controller-manager"
 # The kubelet waits up to five minutes before it restarts a crash-looping container.
 RESTART_TIMEOUT_S = 360.0
-POLL_INTERVAL_S = 2.0
+RESTART_POLL_INTERVAL_S = 2.0
 KILL_TIMEOUT_S = 15.0
 
 
@@ -67,7 +67,7 @@ def _wait_for_restart(
     wait = Wait(
         f"{pod} to restart",
         RESTART_TIMEOUT_S,
-        POLL_INTERVAL_S,
+        RESTART_POLL_INTERVAL_S,
         hint=hint,
         error=DeployError,
         code="controller-manager-restart-failed",

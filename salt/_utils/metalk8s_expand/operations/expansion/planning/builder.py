@@ -13,12 +13,13 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.workloads.recovery_rules import load_disturbance
 from metalk8s_expand.deployments.interface.traits import Traits
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
-from metalk8s_expand.operations.expansion.step_reasons import (
+from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis
+from metalk8s_expand.operations.expansion.step_table import (
+    EXPANSION_STEPS,
+    PREPARE_STEP,
     DeclaredNode,
-    NodeDiagnosis,
     reason_to_deploy,
 )
-from metalk8s_expand.operations.expansion.step_table import EXPANSION_STEPS, PREPARE_STEP
 from metalk8s_expand.operations.registration.blockers import find_blocker
 from metalk8s_expand.operations.registration.evictions import ListPods, SchedulingChange
 from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject

@@ -71,7 +71,7 @@ def _deploy_with_canary(expansion: Expansion, plan: Plan, scheduler: NodeSchedul
         name = remaining.pop(0)
         log.debug("deploying %s as the canary for %d more nodes", name, len(remaining))
         scheduler.run(plan.only([name]), streak)
-        has_canary_joined = name in expansion.finished
+        has_canary_joined = expansion.nodes[name].is_finished
         remaining = _omit_unsuccessful(expansion, remaining)
     # After a successful canary, count identical failures afresh: the other hosts may still share a
     # fault.

@@ -61,7 +61,7 @@ class PeerLimit:
             yield from task
         finally:
             self._running.discard(name)
-        if name in self._expansion.finished:
+        if self._expansion.nodes[name].is_finished:
             self._working.add(name)
             self._broken.discard(name)
         elif name in self._expansion.errors and self._may_have_node(name):

@@ -134,7 +134,7 @@ class NodeScheduler:
         try:
             if not will_be_skipped:
                 yield from prepare_node(self._expansion, node, self._preparation_streak)
-            if node.name in self._expansion.prepared:
+            if self._expansion.nodes[node.name].is_prepared:
                 # It has no job while it waits for its turn.
                 self._expansion.run.journal.node_stopped(node.name)
         finally:
@@ -167,7 +167,7 @@ class NodeScheduler:
                     f"{self._failed_node} failed before it; fix that node, then run the same"
                     " command again"
                 )
-                if name in expansion.created:
+                if expansion.nodes[name].is_created:
                     yield from roll_back(expansion, node_plan.node)
                 continue
             yield from self.peers.run(name, self._join_control_plane(node_plan))
@@ -179,14 +179,15 @@ class NodeScheduler:
         # A deleted Node does not mean that etcd is unhealthy, and the next node checks that anyway.
         if error and not isinstance(error, StoppedError) and not termination.is_cause_of(error):
             self._failed_node = node_plan.name
-        if node_plan.name in expansion.finished:
+        if expansion.nodes[node_plan.name].is_finished:
             self._has_joined = True
 
 
 def _fail_nodes_without_result(expansion: Expansion, plan: Plan) -> None:
     """Make sure that a node whose task has crashed is not reported as successful."""
-    with_result = expansion.finished | expansion.errors.keys() | expansion.skipped.keys()
-    for node_plan in plan.without(with_result).nodes:
+    for node_plan in plan.nodes:
+        if expansion.nodes[node_plan.name].is_finished or expansion.is_unsuccessful(node_plan.name):
+            continue
         error = ExpandError("its steps ended without a result", hint=INTERNAL_HINT)
         expansion.errors[node_plan.name] = error
 
@@ -213,7 +214,7 @@ def _promote_learners(expansion: Expansion) -> Task[None]:
 
 
 def prepare_node(expansion: Expansion, node: NodeSpec, streak: FailureStreak) -> Task[None]:
-    """Prepare a host. The node then is in ``expansion.prepared``, has failed or was skipped."""
+    """Prepare a host. The node then is prepared, has failed or was skipped."""
     task = _run_node(expansion, node, [PREPARE_STEP])
     if not node.is_control_plane:
         task = _run_unless_failing(expansion, node, task, streak)
@@ -260,8 +261,8 @@ def _finish_node(expansion: Expansion, node: NodeSpec, steps: Iterable[Step]) ->
     """Run the last steps of a node, and mark it as finished if they succeed."""
     yield from _run_node(expansion, node, steps)
     if not expansion.is_unsuccessful(node.name):
-        expansion.finished.add(node.name)
-        cordon = ", but still cordoned" if node.name in expansion.cordoned else ""
+        expansion.nodes[node.name].is_finished = True
+        cordon = ", but still cordoned" if expansion.nodes[node.name].stays_cordoned else ""
         expansion.announce_success(node.name, f"ready{cordon}")
         # Keeping workers until the report would make each write of the journal grow with the batch.
         if not node.is_control_plane:

@@ -13,10 +13,9 @@ from metalk8s_expand.operations.removal.planning.blockers import (
 )
 from metalk8s_expand.operations.removal.planning.host_advice import describe_mismatch, suggest_proof
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
-from metalk8s_expand.operations.removal.planning.node_plan import NodeRemovalPlan
+from metalk8s_expand.operations.removal.planning.node_plan import Guard, NodeRemovalPlan
 from metalk8s_expand.operations.removal.planning.order import list_opening_steps, order_nodes
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
-from metalk8s_expand.operations.removal.planning.schema import GuardData, ToleranceChangeData
 from metalk8s_expand.operations.removal.request import RemovalRequest
 from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
 from metalk8s_expand.platform.console.names import format_first_names
@@ -73,10 +72,10 @@ def _plan_node(
     )
 
 
-def _evaluate_guard(inventory: NodeInventory) -> GuardData:
+def _evaluate_guard(inventory: NodeInventory) -> Guard:
     """Return whether the cluster works without the node, and how etcd's fault tolerance changes."""
     problems = [blocker.problem.text for blocker in find_control_plane_blockers(inventory)]
-    tolerance: ToleranceChangeData | None = None
+    tolerance = None
     member = inventory.member
     if member:
         remaining_members = [other for other in inventory.members if other.id != member.id]

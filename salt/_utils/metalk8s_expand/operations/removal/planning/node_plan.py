@@ -2,21 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import TypedDict
 
+from metalk8s_expand.cluster.etcd.quorum import FaultTolerance
 from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod
 from metalk8s_expand.cluster.workloads.losses import Loss
 from metalk8s_expand.operations.removal.planning.blockers import Blocker, build_loss_blockers
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
-from metalk8s_expand.operations.removal.planning.schema import (
-    FindingsData,
-    GuardData,
-    NodeRemovalPlanData,
-)
 from metalk8s_expand.platform.hints import serialize_commands
 from metalk8s_expand.platform.problems import Problem, serialize_details, serialize_texts
 from metalk8s_expand.runs.steps import PlannedStep
+
+
+class Guard(TypedDict):
+    """Whether the cluster keeps working without the node, as it appears in JSON output."""
+
+    # Whether etcd keeps its quorum, and an API server remains.
+    agrees: bool
+    problems: list[str]
+    # etcd's tolerance "before" and "after" the removal. None if the node has no member.
+    etcd: Mapping[str, FaultTolerance] | None
+    # The other Ready Nodes that run an API server.
+    api_servers: list[str]
 
 
 @dataclass(frozen=True)
@@ -31,7 +40,7 @@ class NodeRemovalPlan:
     # These block it, too.
     refused_losses: tuple[Loss, ...] = ()
     # Whether etcd and the API keep working without the node. None if the node is already gone.
-    guard: GuardData | None = None
+    guard: Guard | None = None
     # The etcd members that leave before this node, and that ``guard`` therefore does not count.
     earlier_member_ids: frozenset[int] = frozenset()
     warnings: tuple[Problem, ...] = ()
@@ -60,7 +69,7 @@ class NodeRemovalPlan:
     def has_step(self, name: str) -> bool:
         return any(step.name == name for step in self.steps)
 
-    def as_dict(self) -> NodeRemovalPlanData:
+    def as_dict(self) -> dict[str, object]:
         return {
             "node": self.name,
             "roles": list(self.shown_roles),
@@ -75,7 +84,7 @@ class NodeRemovalPlan:
 
 def serialize_findings(
     nodes: Sequence[NodeRemovalPlan], blockers: Sequence[Blocker], warnings: Sequence[Problem]
-) -> FindingsData:
+) -> dict[str, object]:
     return {
         "refused": [blocker.problem.text for blocker in blockers],
         "refusal_codes": [blocker.code.value for blocker in blockers],
