@@ -42,7 +42,7 @@ class Decision:
     """One thing that the operator approves with a plan.
 
     Until the plan has begun, it must have the same decisions as the approved one. From then on its
-    steps get done, so it may have fewer, but no others. The last three fields are the exceptions.
+    steps get done, so it may have fewer, but no others. The last four fields are the exceptions.
     """
 
     # Empty if it is not about one node.
@@ -55,6 +55,8 @@ class Decision:
     may_arise: bool = field(default=False, compare=False)
     # The same, but only if the begun plan has this subject for the node.
     arises_from: str = field(default="", compare=False)
+    # Whether it only counts if both plans have its subject, which another release may lack.
+    is_optional: bool = field(default=False, compare=False)
 
 
 class BasePlan(ABC):
@@ -113,8 +115,10 @@ class BasePlan(ABC):
         current = set(
             self.list_decisions(self.serialize_begun() if has_begun else self.serialize())
         )
-        added = current - approved
-        dropped = {each for each in approved - current if not each.may_lapse and not has_begun}
+        added = _subtract(current, approved)
+        dropped = {
+            each for each in _subtract(approved, current) if not each.may_lapse and not has_begun
+        }
         if has_begun:
             added = {
                 each
@@ -123,6 +127,15 @@ class BasePlan(ABC):
             }
         losses = find_unapproved(self.accepted_losses, self.list_shown_losses(before))
         return [*_describe_changes(added, dropped), *losses]
+
+
+def _subtract(decisions: set[Decision], others: set[Decision]) -> set[Decision]:
+    subjects = {(each.node, each.subject) for each in others}
+    return {
+        each
+        for each in decisions - others
+        if not each.is_optional or (each.node, each.subject) in subjects
+    }
 
 
 def _describe_changes(added: Iterable[Decision], dropped: Iterable[Decision]) -> Iterator[Problem]:
@@ -143,9 +156,6 @@ def _describe_changes(added: Iterable[Decision], dropped: Iterable[Decision]) ->
 
 
 def format_value(value: object) -> str:
-    """Return a decision's value. Empty keys are left out, because another release may lack them."""
-    if isinstance(value, Mapping):
-        value = {key: each for key, each in value.items() if each}
     return json.dumps(value, sort_keys=True)
 
 

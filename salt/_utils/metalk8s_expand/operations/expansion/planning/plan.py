@@ -58,6 +58,7 @@ from metalk8s_expand.runs.steps import PlannedStep, Step, StepName
 from metalk8s_expand.runs.unfinished_removals import Removals
 
 SSH_ANNOTATION_PATH_PREFIX = "metadata.annotations[metalk8s.scality.com/ssh-"
+SETTING_KEYS = ("address", "profile", "roles", "added_roles", "version", "skip")
 # The other steps only finish what an interrupted one has left.
 DISRUPTIVE_STEPS = (StepName.DEPLOY, StepName.DRAIN, StepName.REVERT_ROLES)
 
@@ -599,17 +600,11 @@ def _list_node_decisions(node: Mapping[str, Any]) -> Iterator[Decision]:
     ]
     # A plan only counts as begun while the declaration stays the same.
     yield Decision(name, "the update of its Node", format_value(changes), may_arise=True)
-    for key in (
-        "address",
-        "profile",
-        "roles",
-        "added_roles",
-        "version",
-        "ssh",
-        "skip",
-        "adjustments",
-    ):
-        yield Decision(name, key, format_value(node.get(key) or None), may_arise=True)
+    settings = {key: node[key] for key in SETTING_KEYS if key in node}
+    for group in ("ssh", "adjustments"):
+        settings |= {f"{group}:{key}": value for key, value in node.get(group, {}).items()}
+    for key, value in settings.items():
+        yield Decision(name, key, format_value(value), may_arise=True, is_optional=True)
 
 
 def _list_changed_nodes(plans: Iterable[NodePlan]) -> list[str]:
