@@ -282,7 +282,7 @@ def install_trees(lab: Lab) -> None:
             shutil.copytree(source, tree / SERVED_PATHS.get(source.name, source.name))
         # On a real cluster, MetalK8s provides the roster module of this name.
         (metalk8s_tree / ROSTER_MODULE).parent.mkdir()
-        (extension_tree / ROSTER_MODULE).rename(metalk8s_tree / ROSTER_MODULE)
+        shutil.copy(FILES / "kubernetes_nodes.py", metalk8s_tree / ROSTER_MODULE)
         if lab.settings.tree != "own":
             _overlay_imitation(metalk8s_tree)
         if lab.settings.tree == "133":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -40,13 +41,13 @@ def unpack(packages: Sequence[CondaPackage], target: Path, cache: Path) -> None:
 
 def _download(package: CondaPackage, scratch: Path) -> Path:
     """Download, verify and unpack a package in ``scratch``. Return the unpacked directory."""
-    # A build whose packages are all cached needs only the standard library.
-    from rattler.package_streaming import extract
-
-    archive = scratch / package.filename
+    target = scratch / "unpacked"
+    target.mkdir()
+    channel = os.environ.get("CONDA_FORGE_MIRROR") or "conda-forge"
+    path = f"{package.subdirectory}/{package.filename}"
     # The script has its own timeout.
     result = subprocess.run(
-        [sys.executable, _DOWNLOAD_SCRIPT, f"{package.subdirectory}/{package.filename}", archive],
+        [sys.executable, _DOWNLOAD_SCRIPT, channel, path, package.sha256, target],
         capture_output=True,
         text=True,
         check=False,
@@ -56,7 +57,4 @@ def _download(package: CondaPackage, scratch: Path) -> Path:
             f"cannot download {package.filename} from conda-forge: {result.stderr.strip()};"
             " to use a mirror, set CONDA_FORGE_MIRROR to its URL"
         )
-    # py-rattler 0.30 accepts an expected checksum but does not enforce it.
-    package.verify(archive)
-    extract(archive, scratch / "unpacked")
-    return scratch / "unpacked"
+    return target

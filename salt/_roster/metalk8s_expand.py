@@ -1,9 +1,6 @@
 """
 A salt-ssh roster of MetalK8s nodes. The SSH settings of a node come from its entry in the pillar
 key ``metalk8s_expand:nodes`` or, if it has none, from the annotations of its Node object.
-
-The runner uses this roster. ``kubernetes_nodes.py`` offers it under the name that MetalK8s's
-documentation uses.
 """
 
 from metalk8s_expand.cluster.hosts import roster

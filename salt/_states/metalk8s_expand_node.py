@@ -1,5 +1,5 @@
 """
-Create, verify and uncordon Node objects. An orchestration applies these states on the master.
+Verify and uncordon Node objects. An orchestration applies these states on the master.
 """
 
 from metalk8s_expand.cluster import context
@@ -17,22 +17,6 @@ __virtualname__ = "metalk8s_expand_node"
 def __virtual__():
     reason = detect_mixed_installation(__file__)
     return (False, reason) if reason else __virtualname__
-
-
-@state_boundary
-def registered(name):
-    """
-    Ensure that the Node object exists and matches the node's entry in the pillar. A new Node is
-    created cordoned. A change that would stop Pods fails the state.
-
-    name
-        Name of a node that the pillar declares.
-    """
-    cluster = context.ClusterContext.from_opts(__opts__)
-    node = cluster.settings().node(name)
-    node_registration.ensure_only_host(cluster, node, cluster.kube.node(name))
-    changes = node_registration.register(cluster.kube, node, test=__opts__["test"])
-    return {change["path"]: {"old": change["found"], "new": change["wanted"]} for change in changes}
 
 
 @state_boundary

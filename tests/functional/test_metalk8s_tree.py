@@ -190,9 +190,9 @@ def their_names(kind: str) -> set[str]:
     return {*files, *filter(None, files.values())}
 
 
-def test_drop_in_roster_is_only_plugin_that_both_trees_have() -> None:
+def test_no_plugin_is_in_both_trees() -> None:
     both = {(kind, name) for kind in KINDS for name in our_names(kind) & their_names(kind)}
-    assert both == {("roster", "kubernetes_nodes"), ("roster", "kubernetes")}
+    assert both == set()
 
 
 def everything(found: Any) -> None:
@@ -220,13 +220,7 @@ def test_installed_extension_shadows_nothing(load: Any, theirs: Path, wheel: Pat
 
 
 @pytest.mark.full
-def test_drop_in_before_metalk8s_overrides_roster(load: Any, theirs: Path, ours: Path) -> None:
-    """The drop-in roster overrides the roster of MetalK8s if its directory comes first.
-
-    Therefore the documentation puts the directory of MetalK8s first and leaves the drop-in out.
-    """
-    assert load(THEIRS, metalk8s_2v0=[ours, theirs])["kubernetes"] == "ours"
-    (ours / "_roster" / "kubernetes_nodes.py").unlink()
+def test_extension_before_metalk8s_shadows_nothing(load: Any, theirs: Path, ours: Path) -> None:
     owners = load(THEIRS, metalk8s_2v0=[ours, theirs])
     everything(owners)
     assert owners["kubernetes"] == "theirs"

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 from saltfactories.manager import FactoriesManager
-from saltfactories.utils.functional import Loaders
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.platform.clock import Clock
@@ -54,13 +53,10 @@ class Master:
         }
         self._master = masters.master(factories, base, **options)
         self.opts = {**masters.opts(self._master), "grains": {}}
-        self._minion = masters.minion(factories, base / "minion", "lab_master", **options)
         self.declare(DECLARED)
 
     def declare(self, pillar: dict[str, Any]) -> None:
         """Write the pillar."""
-        # Loaders are slow to create, and keep the pillar that they have read.
-        self._loaders: Loaders | None = None
         (self.base / "pillar" / "declared.sls").write_text(json.dumps({"metalk8s_expand": pillar}))
 
     def orchestrate(self, sls: str, *words: str) -> tuple[int, list[dict[str, Any]]]:
@@ -79,10 +75,3 @@ class Master:
     def commands(self) -> RunnerCalls:
         """Return the functions of the runner."""
         return RunnerCalls.on(self.opts, Clock(), ClusterContext.from_opts)
-
-    def registered(self, name: str, test: bool) -> dict[str, Any]:
-        """Run the state metalk8s_expand_node.registered and return its result."""
-        self._loaders = self._loaders or masters.loaders(self._minion)
-        self._loaders.context.clear()
-        states = self._loaders.states
-        return dict(states.metalk8s_expand_node.registered(name, test=test).full_return)

@@ -278,11 +278,10 @@ def test_states_predict_changes_in_test_mode(master: OldMaster) -> None:
     states = {
         "metalk8s_expand.expanded": {"nodes": NEVER_ADDED},
         "metalk8s_expand.added": {"name": NEVER_ADDED},
-        "metalk8s_expand_node.registered": {"name": NEVER_ADDED},
     }
     serve(master, "own", json.dumps({state: {state: [states[state]]} for state in states}))
     _, results = orchestrate(master, "own", "test=True")
-    assert [(state["result"], bool(state["changes"])) for state in results] == [(None, True)] * 3, (
+    assert [(state["result"], bool(state["changes"])) for state in results] == [(None, True)] * 2, (
         results
     )
     assert master.cluster.kube.node(NEVER_ADDED) is None

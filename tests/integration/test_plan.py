@@ -1,6 +1,6 @@
 """Test the plan with a real API server.
 
-The plan changes nothing, states report the same changes, and a run makes exactly these changes.
+The plan changes nothing, ``register`` reports the same changes, and a run makes exactly these changes.
 """
 
 from __future__ import annotations
@@ -67,69 +67,41 @@ def test_plan_changes_nothing(master: Master) -> None:
     master.commands.register("plan-gpu")
     before = everything(master)
     plan = master.commands.plan(None)
-    master.registered("plan-w", test=True)
-    master.registered("plan-gpu", test=True)
+    master.commands.register("plan-w", dry_run=True)
+    master.commands.register("plan-gpu", dry_run=True)
     assert everything(master) == before
     assert [wave["nodes"] for wave in plan["waves"]] == [["plan-cp"], ["plan-gpu", "plan-w"]]
 
 
-def test_states_show_the_same_difference(master: Master) -> None:
+def test_register_shows_the_same_difference(master: Master) -> None:
     master.commands.register("plan-gpu")
     kube = ClusterContext.from_opts(master.opts).kube
     kube.merge_patch_node(
         "plan-gpu", {"metadata": {"labels": {manifest.VERSION_LABEL: "1.0", "example.com/g": "2"}}}
     )
     planned = changes(master.commands.plan(None), "plan-gpu")
-    preview = master.registered("plan-gpu", test=True)
-    assert preview["result"] is None
-    assert {
-        path: (change["old"], change["new"]) for path, change in preview["changes"].items()
-    } == planned
+    preview = master.commands.register("plan-gpu", dry_run=True)
+    assert {each["path"]: (each["found"], each["wanted"]) for each in preview["changes"]} == planned
     assert planned == {
         f"metadata.labels[{manifest.VERSION_LABEL}]": ("1.0", "2.0.0"),
         "metadata.labels[example.com/g]": ("2", "1"),
     }
-    assert master.registered("plan-gpu", test=False)["changes"] == preview["changes"]
-    assert master.registered("plan-gpu", test=False)["changes"] == {}
+    assert master.commands.register("plan-gpu")["changes"] == preview["changes"]
+    assert master.commands.register("plan-gpu")["changes"] == []
 
 
-def test_orchestration_makes_changes_shown_by_dry_run(master: Master) -> None:
-    """Run the extension's states through salt-run.
-
-    A full expansion is rejected, because no Node of this cluster has the etcd role.
-    """
+def test_orchestration_that_is_rejected_changes_no_node(master: Master) -> None:
+    """An expansion is rejected, because no Node of this cluster has the etcd role."""
     shutil.copytree(ROOT / "salt" / "metalk8s_expand", master.base / "sls" / "metalk8s_expand")
-    registered = {
-        f"Register {name}": {"metalk8s_expand_node.registered": [{"name": name}]}
-        for name in ("plan-cp", "plan-w")
-    }
-    (master.base / "sls" / "nodes.sls").write_text(json.dumps(registered))
+    for name in ("plan-cp", "plan-w"):
+        preview = master.commands.register(name, dry_run=True)
+        assert master.commands.register(name)["changes"] == preview["changes"] != []
     before = everything(master)
-    code, preview = master.orchestrate("nodes", "test=True")
-    assert (code, [state["result"] for state in preview], everything(master)) == (
-        0,
-        [None, None],
-        before,
-    )
-    code, applied = master.orchestrate("nodes")
-    assert (code, [state["result"] for state in applied]) == (0, [True, True])
-    assert (
-        [state["changes"] for state in applied]
-        == [state["changes"] for state in preview]
-        != [{}, {}]
-    )
-    after = everything(master)
-    for arguments in ((), ("test=True",)):
-        code, again = master.orchestrate("nodes", *arguments)
-        assert (code, [(state["result"], state["changes"]) for state in again]) == (
-            0,
-            [(True, {}), (True, {})],
-        )
     for arguments in ((), ("test=True",)):
         code, [failed_state] = master.orchestrate("metalk8s_expand.expand", *arguments)
         assert (code, failed_state["result"], failed_state["changes"]) == (1, False, {})
         assert "no Node has the etcd role" in failed_state["comment"], failed_state
-    assert {key: after[key] for key in after if "nodes" in key} == {
+    assert {key: before[key] for key in before if "nodes" in key} == {
         key: value for key, value in everything(master).items() if "nodes" in key
     }
 

@@ -14,14 +14,14 @@ from metalk8s_lab.command import run
 from metalk8s_lab.errors import LabError
 from metalk8s_lab.parallel import for_each
 from metalk8s_lab.registries import CONDA_FORGE, explain_download_errors
-from metalk8s_lab.settings import KUBERNETES_VERSION, Settings
+from metalk8s_lab.settings import KUBERNETES_VERSION, LAB_DIR, Settings
 
 ARCHITECTURE = "x86_64"
 _SUBDIRECTORY = "linux-64"
 _RATTLER = pypi.Wheel(
     "py-rattler", "0.30.0", ("01f325df4a174af9f7ebdc286f2c8dcda71f9719d2c3a96c8d6768aa76714a6d",)
 )
-_UNPACK_SCRIPT = Path(__file__).with_name("conda_unpack.py")
+_UNPACK_SCRIPT = LAB_DIR.parent / "packaging" / "runtime" / "conda_download.py"
 _KUBERNETES_BUILD = f"{KUBERNETES_VERSION.removeprefix('v')}-h6950dcc_0"
 COREDNS_VERSION = "1.8.4"
 

@@ -67,7 +67,7 @@ def test_conda_packages_are_merged_and_downloaded_once(registry: Path, tmp_path:
 
 def test_conda_package_with_other_checksum_is_not_cached(registry: Path, tmp_path: Path) -> None:
     package = dataclasses.replace(publish_conda_package(registry, "one"), sha256="0" * 64)
-    with pytest.raises(RuntimeBuildError, match=f"but {package.sha256} is pinned"):
+    with pytest.raises(RuntimeBuildError, match=f"expected SHA-256 {package.sha256}"):
         conda.fetch(package, tmp_path / "cache")
     assert os.listdir(tmp_path / "cache") == ["lock"]
 

@@ -60,7 +60,6 @@ def test_archive_lists_digest_of_every_file(archive: bytes) -> None:
 
 def test_archive_does_not_shadow_files_of_metalk8s(archive: bytes) -> None:
     names = [name for name in read_members(archive) if name.startswith("salt/")]
-    assert "salt/_roster/kubernetes_nodes.py" not in names
     assert {name.split("/")[1] for name in names} == {
         *build.PLUGIN_DIRECTORIES,
         "metalk8s",

@@ -1,9 +1,7 @@
 """
-The ``metalk8s_expand`` roster under the name ``kubernetes``, which MetalK8s's "Cluster expansion"
-guide uses.
+The ``metalk8s_expand`` roster under the name ``kubernetes``, which is the lab master's default.
 
-This file has the same name as MetalK8s's own roster, so that MetalK8s's takes precedence inside a
-MetalK8s tree.
+It stands in for MetalK8s's own roster, and has the same file name.
 """
 
 from metalk8s_expand.cluster.hosts import roster
@@ -38,4 +36,4 @@ def targets(tgt, tgt_type="glob", **kwargs):
 
         salt-ssh --roster kubernetes 'worker-*' test.ping
     """
-    return roster.resolve_entries(__opts__, tgt, tgt_type)
+    return roster.resolve_entries(__opts__, tgt, tgt_type)  # noqa: F821
