@@ -87,13 +87,9 @@ class JobWatch:
         self._last_response_at.update(dict.fromkeys(responses, self._run.clock.monotonic()))
         self.unresponsive = minions.accepted(nodes).difference(responses)
 
-        jobs_by_node = {}
-        for node in sorted(responses):
-            jobs = _parse_state_jobs(node, responses[node])
-            if jobs:
-                jobs_by_node[node] = jobs
-        self.jobs = jobs_by_node
-        return jobs_by_node
+        found = {node: _parse_state_jobs(node, responses[node]) for node in sorted(responses)}
+        self.jobs = {node: jobs for node, jobs in found.items() if jobs}
+        return self.jobs
 
     def list_possibly_busy(self) -> list[str]:
         """Return the minions that did not respond to the last query and may be running a job.
@@ -101,14 +97,12 @@ class JobWatch:
         A minion is no longer listed once it has been unresponsive for ``RECONNECT_TIMEOUT_S``.
         """
         cutoff = self._run.clock.monotonic() - RECONNECT_TIMEOUT_S
-        nodes = []
-        for node in sorted(self.unresponsive):
-            if self._last_response_at.get(node, self._started_at) > cutoff:
-                nodes.append(node)
-        return nodes
+        last = self._last_response_at
+        return sorted(
+            node for node in self.unresponsive if last.get(node, self._started_at) > cutoff
+        )
 
     def pause(self) -> Task[None]:
-        """Wait until the next query is due."""
         yield MINION_POLL_INTERVAL_S
 
 
@@ -141,7 +135,7 @@ def _poll_jobs(
     busy = yield from _wait_until_idle(
         run,
         lambda: _list_orchestrations(run, nodes_by_job, nodes),
-        _build_orchestration_hint,
+        lambda: Hint(f"{_WAIT_HINT}; if an orchestration is stuck, ", running_jobs.KILL_HINT),
         ORCHESTRATION_POLL_INTERVAL_S,
         deadline,
         skip_busy_nodes,
@@ -296,9 +290,7 @@ def _wait_until_idle(
         jobs = list_jobs()
         if not jobs:
             return {}
-        descriptions: list[str] = []
-        for node_jobs in jobs.values():
-            descriptions += node_jobs
+        descriptions = [job for node_jobs in jobs.values() for job in node_jobs]
         if jobs != announced_jobs:
             announced_jobs = jobs
             message = "waiting for jobs of an interrupted run: " + "; ".join(descriptions)
@@ -319,10 +311,6 @@ def _wait_until_idle(
     timeout = max(0.0, deadline - run.clock.monotonic())
     wait = Wait("jobs of an earlier run", timeout, interval=interval)
     return (yield from poll(wait, check_jobs, run.clock))
-
-
-def _build_orchestration_hint() -> Hint:
-    return Hint(f"{_WAIT_HINT}; if an orchestration is stuck, ", running_jobs.KILL_HINT)
 
 
 def _build_state_job_hint(watch: JobWatch) -> Hint:
@@ -356,7 +344,6 @@ def _parse_state_jobs(node: str, response: object) -> dict[str, str]:
 
 
 def _describe_state_job(node: str, job: Mapping[str, Any]) -> str:
-    """Describe a job by its ID, function and node, and by who started it if the minion knows."""
     description = f"job {job.get('jid')} ({job.get('fun')}) on {node}"
     if job.get("schedule"):
         description += ", started by the minion's schedule"

@@ -12,15 +12,17 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, replace
-from typing import Any
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, TypeVar
 
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_name, get_uid
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.sanitize import sanitize_json
 from metalk8s_expand.runs.output.log_lines import LogLine, NodeUpdate
 from metalk8s_expand.runs.steps import StepName
+
+T = TypeVar("T")
 
 # The ConfigMap, and the key in it that holds the record as JSON.
 NAMESPACE = SYSTEM_NAMESPACE
@@ -50,8 +52,6 @@ LEGACY_DESTRUCTIVE_STEPS = frozenset(
 
 @dataclass(frozen=True)
 class StepInProgress:
-    """A step that has started on a node."""
-
     step: str
     # When the step started, in seconds since the epoch.
     since: float
@@ -190,7 +190,6 @@ class JournalRecord:
 
     @property
     def description(self) -> str:
-        """A description of the run for use in messages."""
         return f"the run {self.run} ({self.command}, on {self.host})"
 
     @property
@@ -222,6 +221,13 @@ class JournalRecord:
         return self.lines[-new_line_count:]
 
 
+# The next run inherits these whole, and ``unwiped`` for the nodes that are still dismantled.
+INHERITED_FIELDS = (
+    *("nodes", "created", "unfinished", "joining", "redeploying", "role_additions"),
+    *("learners", "host_learners", "deferred", "pending_checks", "removals", "departed"),
+)
+
+
 def build_next_record(previous: JournalRecord | None, new: JournalRecord) -> JournalRecord:
     """Return the initial content of a run's journal.
 
@@ -229,26 +235,13 @@ def build_next_record(previous: JournalRecord | None, new: JournalRecord) -> Jou
     """
     if previous is None:
         return new
-    return replace(
-        new,
-        nodes=previous.nodes,
-        created=previous.created,
-        unfinished=previous.unfinished,
-        learners=previous.learners,
-        host_learners=previous.host_learners,
-        deferred=previous.deferred,
-        pending_checks=previous.pending_checks,
-        role_additions=previous.role_additions,
-        joining=previous.joining,
-        redeploying=previous.redeploying,
-        removals=previous.removals,
-        departed=previous.departed,
-        unwiped={
-            name: address
-            for name, address in previous.unwiped.items()
-            if previous.get_unwiped_address(name)
-        },
-    )
+    inherited = {name: getattr(previous, name) for name in INHERITED_FIELDS}
+    unwiped = {
+        name: address
+        for name in previous.unwiped
+        if (address := previous.get_unwiped_address(name))
+    }
+    return replace(new, unwiped=unwiped, **inherited)
 
 
 def serialize(record: JournalRecord) -> str:
@@ -266,44 +259,19 @@ def serialize(record: JournalRecord) -> str:
 
 
 def _dump_json(record: JournalRecord) -> str:
-    # Other releases read these keys: add new ones, but never rename or remove any.
-    fields = {
-        "run": record.run,
-        "doing": record.command,
-        "host": record.host,
-        "epoch": record.epoch,
-        "started": record.started,
-        "ended": record.ended,
-        "outcome": record.outcome,
-        "nodes": {name: asdict(step) for name, step in record.nodes.items()},
-        "failed": dict(record.failed),
-        "created": record.created,
-        "finished": record.finished,
-        "lines": [line.text for line in record.lines],
-        # One element for each element of "lines".
-        "line_updates": [_dump_update(line.update) for line in record.lines],
-        "told": record.line_count,
-        "unfinished": dict(record.unfinished),
-        "unwiped": dict(record.unwiped),
-        "learners": dict(record.learners),
-        "host_learners": dict(record.host_learners),
-        "deferred": dict(record.deferred),
-        "pending_checks": record.pending_checks,
-        "role_additions": {name: asdict(entry) for name, entry in record.role_additions.items()},
-        "joining": record.joining,
-        "redeploying": {name: asdict(entry) for name, entry in record.redeploying.items()},
-        "removals": {name: asdict(entry) for name, entry in record.removals.items()},
-        "departed": {name: asdict(entry) for name, entry in record.departed.items()},
-    }
-    return json.dumps(fields, separators=(",", ":"), sort_keys=True)
-
-
-def _dump_update(update: NodeUpdate | None) -> list[str] | None:
-    return None if update is None else [update.node, update.detail]
+    # The fields' names are the stored keys: add new ones, but never rename or remove any.
+    fields = dict(vars(record))
+    fields["doing"] = fields.pop("command")
+    fields["told"] = fields.pop("line_count")
+    fields["lines"] = [line.text for line in record.lines]
+    fields["line_updates"] = [
+        None if line.update is None else [line.update.node, line.update.detail]
+        for line in record.lines
+    ]
+    return json.dumps(fields, separators=(",", ":"), sort_keys=True, default=vars)
 
 
 def parse_config_map(config_map: Mapping[str, Any] | None) -> JournalRecord | None:
-    """Parse the journal's ConfigMap. Return None if it is absent or invalid."""
     if config_map is None:
         return None
     data = config_map.get("data") or {}
@@ -317,29 +285,44 @@ def parse(text: str) -> JournalRecord | None:
         record = _parse_fields(fields)
     except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
         return None
-    if "unfinished" not in fields:
-        record = replace(record, unfinished=_infer_unfinished_deployments(record))
-    if "joining" not in fields:
-        # Older releases did not record this, so any node that they left unfinished may be new.
+    return _migrate(record, fields.keys())
+
+
+def _migrate(record: JournalRecord, stored: Collection[str]) -> JournalRecord:
+    """Infer the fields that an older release has not stored."""
+    if "unfinished" not in stored:
+        unfinished = dict.fromkeys(record.failed, "")
+        for node, step in record.nodes.items():
+            if step.step == StepName.DEPLOY:
+                unfinished[node] = step.job
+            if step.step in LEGACY_DESTRUCTIVE_STEPS:
+                unfinished[node] = REMOVAL_STARTED
+        record = replace(record, unfinished=unfinished)
+    if "joining" not in stored:
+        # Any node that was left unfinished may be new.
         names = {*record.nodes, *record.failed, *record.unfinished}
         record = replace(record, joining=tuple(sorted(names)))
-    if "removals" not in fields:
-        record = replace(record, removals=_infer_removals(record))
-    if "departed" not in fields:
-        record = replace(record, departed=_infer_departures(record))
+    dismantled = list(filter(record.is_dismantled, record.unfinished))
+    if "removals" not in stored:
+        match = re.fullmatch(r"replace_node (\S+)(?: new=(\S+))?", record.command)
+        replacements = {match[1]: match[2] or match[1]} if match else {}
+        removals = {name: RemovalIntent(replacements.get(name, "")) for name in dismantled}
+        record = replace(record, removals=removals)
+    if "departed" not in stored:
+        # Such a journal does not show the removals that have finished.
+        departed = {
+            name: DepartedHost((record.unwiped[name],) if name in record.unwiped else ())
+            for name in dismantled
+        }
+        record = replace(record, departed=departed)
     return record
 
 
 def _parse_fields(fields: Mapping[str, Any]) -> JournalRecord:
     """Convert the journal's JSON, which an administrator may have edited, into a JournalRecord."""
-    nodes = {}
-    for name, step in fields["nodes"].items():
-        since = parse_timestamp(step["since"])
-        nodes[str(name)] = StepInProgress(str(step["step"]), since, str(step.get("job", "")))
 
-    deferred = {}
-    for name, kinds in fields.get("deferred", {}).items():
-        deferred[str(name)] = tuple(map(str, kinds))
+    def by_node(key: str, parse_entry: Callable[[Any], T]) -> dict[str, T]:
+        return {name: parse_entry(entry) for name, entry in fields.get(key, {}).items()}
 
     ended = fields.get("ended")
     return JournalRecord(
@@ -350,45 +333,44 @@ def _parse_fields(fields: Mapping[str, Any]) -> JournalRecord:
         started=parse_timestamp(fields["started"]),
         ended=None if ended is None else parse_timestamp(ended),
         outcome=str(fields.get("outcome", "")),
-        nodes=nodes,
-        failed=_parse_string_map(fields.get("failed", {})),
+        nodes={name: _parse_step(step) for name, step in fields["nodes"].items()},
+        failed=by_node("failed", str),
         created=tuple(map(str, fields["created"])),
         finished=_parse_count(fields.get("finished", 0)),
         lines=_parse_lines(list(map(str, fields["lines"])), fields.get("line_updates")),
         line_count=_parse_count(fields.get("told", 0)),
-        unfinished=_parse_string_map(fields.get("unfinished", {})),
-        unwiped=_parse_string_map(fields.get("unwiped", {})),
-        learners=_parse_string_map(fields.get("learners", {})),
-        host_learners=_parse_string_map(fields.get("host_learners", {})),
-        deferred=deferred,
+        unfinished=by_node("unfinished", str),
+        unwiped=by_node("unwiped", str),
+        learners=by_node("learners", str),
+        host_learners=by_node("host_learners", str),
+        deferred=by_node("deferred", lambda kinds: tuple(map(str, kinds))),
         pending_checks=tuple(map(str, fields.get("pending_checks", ()))),
-        role_additions={
-            str(name): _parse_role_addition(entry)
-            for name, entry in fields.get("role_additions", {}).items()
-        },
+        role_additions=by_node("role_additions", _parse_role_addition),
         joining=tuple(map(str, fields.get("joining", ()))),
-        redeploying={
-            str(name): Redeployment(
-                str(entry["request"]),
-                parse_timestamp(entry["since"]),
-                str(entry.get("group", "")),
-                entry.get("is_started", True) is True,
-                entry["is_verified"] is True,
-            )
-            for name, entry in fields.get("redeploying", {}).items()
-        },
-        removals={
-            str(name): _parse_intent(entry) for name, entry in fields.get("removals", {}).items()
-        },
-        departed={
-            str(name): DepartedHost(
-                tuple(map(str, entry["addresses"])),
-                str(entry["host_key"]),
-                parse_timestamp(entry["since"]),
-            )
-            for name, entry in fields.get("departed", {}).items()
-        },
+        redeploying=by_node("redeploying", _parse_redeployment),
+        removals=by_node("removals", _parse_intent),
+        departed=by_node("departed", _parse_departure),
     )
+
+
+def _parse_step(fields: Mapping[str, Any]) -> StepInProgress:
+    since = parse_timestamp(fields["since"])
+    return StepInProgress(str(fields["step"]), since, str(fields.get("job", "")))
+
+
+def _parse_redeployment(fields: Mapping[str, Any]) -> Redeployment:
+    return Redeployment(
+        str(fields["request"]),
+        parse_timestamp(fields["since"]),
+        str(fields.get("group", "")),
+        fields.get("is_started", True) is True,
+        fields["is_verified"] is True,
+    )
+
+
+def _parse_departure(fields: Mapping[str, Any]) -> DepartedHost:
+    addresses = tuple(map(str, fields["addresses"]))
+    return DepartedHost(addresses, str(fields["host_key"]), parse_timestamp(fields["since"]))
 
 
 def _parse_intent(fields: Mapping[str, Any]) -> RemovalIntent:
@@ -426,45 +408,6 @@ def _parse_lines(texts: list[str], updates: object) -> tuple[LogLine, ...]:
         else:
             lines.append(LogLine(text))
     return tuple(lines)
-
-
-def _infer_unfinished_deployments(record: JournalRecord) -> dict[str, str]:
-    """Infer which nodes are partly deployed or removed, from an older release's journal.
-
-    Those releases did not store ``JournalRecord.unfinished``. Return the value for that field:
-    for each such node, the job ID of its deployment, ``REMOVAL_STARTED``, or "" if the job is
-    unknown.
-    """
-    unfinished = dict.fromkeys(record.failed, "")
-    for node, step in record.nodes.items():
-        if step.step == StepName.DEPLOY:
-            unfinished[node] = step.job
-        if step.step in LEGACY_DESTRUCTIVE_STEPS:
-            unfinished[node] = REMOVAL_STARTED
-    return unfinished
-
-
-def _infer_removals(record: JournalRecord) -> dict[str, RemovalIntent]:
-    """Return the removals that a journal of release 0.4.0 or older shows."""
-    match = re.fullmatch(r"replace_node (\S+)(?: new=(\S+))?", record.command)
-    replacements = {match[1]: match[2] or match[1]} if match else {}
-    return {
-        name: RemovalIntent(replacements.get(name, ""))
-        for name, job in record.unfinished.items()
-        if job == REMOVAL_STARTED
-    }
-
-
-def _infer_departures(record: JournalRecord) -> dict[str, DepartedHost]:
-    """Return those that a journal of release 0.6.0 or older shows. It has no finished ones."""
-    return {
-        name: DepartedHost((record.unwiped[name],) if name in record.unwiped else ())
-        for name in filter(record.is_dismantled, record.unfinished)
-    }
-
-
-def _parse_string_map(mapping: Mapping[object, object]) -> dict[str, str]:
-    return {str(key): str(value) for key, value in mapping.items()}
 
 
 def parse_timestamp(value: Any) -> float:

@@ -131,16 +131,16 @@ class JournalWriter:
         Raises LockLostError or UnreachableError if the journal cannot be written; the step must
         then not start.
         """
-        self._set_step(node, record.StepInProgress(step, self._clock.now()))
+        self._set("nodes", node, record.StepInProgress(step, self._clock.now()))
         self._write_or_batch(self.save)
 
     def job_started(self, node: str, job: str) -> None:
         """Record the Salt job of a node's current step before starting the job."""
         self.known_jobs.add(job)
         step = self.record.nodes[node]
-        self._set_step(node, replace(step, job=job))
+        self._set("nodes", node, replace(step, job=job))
         if step.step == StepName.DEPLOY:
-            self._set_unfinished(node, job)
+            self._set("unfinished", node, job)
             self._update_redeployment(
                 node, since=self._clock.now(), is_started=True, is_verified=False
             )
@@ -153,30 +153,26 @@ class JournalWriter:
 
     def record_learner(self, node: str, peer_url: str) -> None:
         """Record in the journal that a node is about to be added to etcd as a learner."""
-        self.record = replace(self.record, learners=_put(self.record.learners, node, peer_url))
+        self._set("learners", node, peer_url)
         self.save()
 
     def record_host_learner(self, node: str, peer_url: str) -> None:
         """Record that the deployment that is about to start may add a learner."""
-        host_learners = _put(self.record.host_learners, node, peer_url)
-        self.record = replace(self.record, host_learners=host_learners)
+        self._set("host_learners", node, peer_url)
 
     def forget_learner(self, node: str) -> None:
         """Drop a node's etcd learner from the journal, because it was promoted or removed."""
-        self.record = replace(self.record, learners=_put(self.record.learners, node, None))
-        host_learners = _put(self.record.host_learners, node, None)
-        self.record = replace(self.record, host_learners=host_learners)
+        self._set("learners", node, None)
+        self._set("host_learners", node, None)
 
     def record_role_addition(self, node: str, addition: RoleAddition) -> None:
         """Record the roles that a deployed node is about to get, or how far it has got."""
-        role_additions = _put(self.record.role_additions, node, addition)
-        self.record = replace(self.record, role_additions=role_additions)
+        self._set("role_additions", node, addition)
         self.save()
 
     def forget_role_addition(self, node: str) -> None:
         """Record that a node's new roles need no further work."""
-        role_additions = _put(self.record.role_additions, node, None)
-        self.record = replace(self.record, role_additions=role_additions)
+        self._set("role_additions", node, None)
 
     def cover_nodes(self, names: Container[str], redeployments: Mapping[str, str] = {}) -> None:
         """Forget the redeployments of these nodes, except those that this run continues.
@@ -225,8 +221,7 @@ class JournalWriter:
         They replace disruptive Salt states that the deployment skips. The change stays in memory
         until the journal is next written, which ``job_started`` does before the deployment starts.
         """
-        deferred = _put(self.record.deferred, node, tuple(kinds) or None)
-        self.record = replace(self.record, deferred=deferred)
+        self._set("deferred", node, tuple(kinds) or None)
 
     def clear_deferred_work(self, kind: str, nodes: Collection[str]) -> None:
         """Record that a follow-up task, such as restarting CoreDNS, is done for these nodes."""
@@ -250,7 +245,7 @@ class JournalWriter:
 
     def clear_unfinished(self, node: str) -> None:
         """Stop listing a node as partly deployed or partly removed, because that work completed."""
-        self._set_unfinished(node, None)
+        self._set("unfinished", node, None)
 
     def record_request(
         self,
@@ -296,7 +291,7 @@ class JournalWriter:
         for name in undeclared[: -record.MAX_UNDECLARED_DEPARTURES]:
             del departed[name]
         self.record = replace(before, departed=departed)
-        self._set_unfinished(node, record.REMOVAL_STARTED)
+        self._set("unfinished", node, record.REMOVAL_STARTED)
         self.forget_role_addition(node)
         try:
             self.save()
@@ -312,29 +307,28 @@ class JournalWriter:
 
     def forget_departure(self, node: str) -> None:
         """Record that the node's name now stands for its replacement."""
-        self.record = replace(self.record, departed=_put(self.record.departed, node, None))
+        self._set("departed", node, None)
 
     def close_intent(self, node: str) -> None:
         """Record that the goal of a node's removal or replacement has been observed."""
-        self.record = replace(self.record, removals=_put(self.record.removals, node, None))
+        self._set("removals", node, None)
 
     def record_unwiped_host(self, node: str, address: str | None) -> None:
         """Record the host that a removal is going to wipe, or None once that is no longer due."""
-        self.record = replace(self.record, unwiped=_put(self.record.unwiped, node, address))
+        self._set("unwiped", node, address)
 
     def node_finished(self, node: str, failure: str = "") -> None:
         """Record that a node has succeeded or, if ``failure`` gives a reason, failed."""
-        self._set_step(node, None)
+        self._set("nodes", node, None)
         if failure:
-            failed = _put(self.record.failed, node, sanitize(failure, record.MAX_FAILURE_LENGTH))
-            self.record = replace(self.record, failed=failed)
+            self._set("failed", node, sanitize(failure, record.MAX_FAILURE_LENGTH))
         else:
             self.record = replace(self.record, finished=self.record.finished + 1)
         self._write_or_batch(self.try_save)
 
     def node_stopped(self, node: str) -> None:
         """Record that the run stopped between two steps of a node. This is not a failure."""
-        self._set_step(node, None)
+        self._set("nodes", node, None)
         self._write_or_batch(self.try_save)
 
     def log_line(self, line: LogLine) -> None:
@@ -349,12 +343,10 @@ class JournalWriter:
         self._has_pending_changes = True
 
     def close(self, outcome: str) -> None:
-        """Record that the run has ended, and how."""
         self.record = replace(self.record, ended=self._clock.now(), outcome=outcome)
         self.try_save()
 
     def try_save(self) -> None:
-        """Write the journal, and only log a warning if that fails."""
         try:
             self.save()
         except ExpandError as error:
@@ -367,28 +359,20 @@ class JournalWriter:
         """
         self._retry(self._write)
 
-    def _set_step(self, node: str, step: record.StepInProgress | None) -> None:
-        self.record = replace(self.record, nodes=_put(self.record.nodes, node, step))
+    def _set(self, field: str, node: str, value: object) -> None:
+        """Set a node's entry in a field of the record. None deletes it."""
+        changes: dict[str, Any] = {field: _put(getattr(self.record, field), node, value)}
+        self.record = replace(self.record, **changes)
 
     def _update_redeployment(self, node: str, **changes: Any) -> None:
         if entry := self.record.redeploying.get(node):
-            redeploying = _put(self.record.redeploying, node, replace(entry, **changes))
-            self.record = replace(self.record, redeploying=redeploying)
-
-    def _set_unfinished(self, node: str, job: str | None) -> None:
-        self.record = replace(self.record, unfinished=_put(self.record.unfinished, node, job))
+            self._set("redeploying", node, replace(entry, **changes))
 
     def _write_or_batch(self, write: Callable[[], None]) -> None:
-        """Call ``write`` to store the journal now, unless writes are being rate-limited.
-
-        Within ``batch_writes``, a write that is not yet due is left to ``flush_if_due``.
-        """
+        """Call ``write`` to store the journal now, unless writes are being rate-limited."""
         self._has_pending_changes = True
-        if self._is_write_due():
+        if not self._is_batching or self._has_interval_passed():
             write()
-
-    def _is_write_due(self) -> bool:
-        return not self._is_batching or self._has_interval_passed()
 
     def _has_interval_passed(self) -> bool:
         return self._clock.monotonic() - self._last_write_at >= UPDATE_INTERVAL_S

@@ -110,10 +110,7 @@ def is_running(fingerprint: str) -> bool:
 
 
 def read_process_fingerprint(pid: int) -> str:
-    """Return a globally unique ID for a process, or an empty string if it is not running.
-
-    The format is BOOT_ID/PID_NAMESPACE/PID/START_TIME.
-    """
+    """Return a globally unique ID for a process, or an empty string if it is not running."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
     except OSError:
@@ -136,7 +133,6 @@ def read_pid_scope() -> tuple[str, str]:
 
 
 def format_run_id(now: float) -> str:
-    """Return the ID of a run that starts at ``now``, in seconds since the epoch."""
     return datetime.fromtimestamp(now, timezone.utc).strftime(RUN_ID_FORMAT)
 
 

@@ -274,14 +274,12 @@ class Lock:
 
     @property
     def _retry_interval_s(self) -> float:
-        """How long to wait after a failed renewal before trying again."""
         return self._lease.duration / 30
 
     def _renew_if_due(self) -> None:
         self._renew_if_older_than(self._lease.duration / rules.RENEWALS_PER_DURATION)
 
     def _renew_if_older_than(self, max_age_s: float) -> None:
-        """Renew the Lease if the last successful renewal is at least ``max_age_s`` seconds old."""
         with self._mutex:
             self._mark_lost_if_expired()
             now = self._clock.monotonic()

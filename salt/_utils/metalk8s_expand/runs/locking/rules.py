@@ -135,7 +135,6 @@ class Lease:
 
     @property
     def description(self) -> str:
-        """A description of the holder for use in messages."""
         command = self.command or "?"
         run = self.run or "?"
         user = self.user or "?"
@@ -218,7 +217,6 @@ def build_acquired(
 
 
 def build_renewed(lease: Lease, timestamp: str) -> dict[str, Any]:
-    """Build the request body that renews the Lease."""
     return _apply_changes(lease.stored, {"renewTime": timestamp}, {})
 
 

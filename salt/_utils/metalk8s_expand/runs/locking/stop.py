@@ -26,8 +26,6 @@ MAX_WRITE_ATTEMPTS = 10
 
 
 class StopResult(TypedDict):
-    """The result of the ``stop`` command."""
-
     # The ID of the run that was asked to stop, or None if no run is active.
     run: str | None
     # A description of the lock's holder, or None if no run is active.
@@ -56,7 +54,6 @@ def request_stop(
 
 
 def render_stop(data: Mapping[str, Any]) -> str:
-    """Format the result of ``request_stop`` for the terminal."""
     result = cast(StopResult, data)
     if not result["run"]:
         return "No run is active."
