@@ -10,9 +10,9 @@ from collections.abc import Collection, Iterable, Mapping
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.nodes import health, roles, termination
+from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.deployments import detection
-from metalk8s_expand.deployments.cluster_wide.stale_proxies import mark_stale
+from metalk8s_expand.deployments.cluster_wide.stale_proxies import is_maintained, mark_stale
 from metalk8s_expand.deployments.interface.deployment import ProxyScope
 from metalk8s_expand.deployments.metalk8s import proxies as metalk8s_proxies
 from metalk8s_expand.deployments.metalk8s.proxies import Proxies
@@ -24,17 +24,7 @@ from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.runs.operation import Operation
 
-__all__ = [
-    "Proxies",
-    "find_pending",
-    "find_restarts",
-    "inspect_proxies",
-    "list_proxies",
-    "may_restart_in_deployment",
-    "select_for_removal",
-    "update_after_removal",
-    "update_proxies",
-]
+__all__ = ["Proxies", "inspect_proxies"]
 
 # MetalK8s comes last, because its restarts may cut this process off from the API.
 _UPDATE_ORDER = tuple(reversed(DEPLOYMENTS))
@@ -47,10 +37,7 @@ def inspect_proxies(cluster: ClusterContext) -> Proxies:
 
 def find_pending(cluster: ClusterContext) -> list[str]:
     """Return the nodes whose proxy needs an update now."""
-    pending = []
-    for deployment in _UPDATE_ORDER:
-        pending += deployment.find_pending_proxies(cluster)
-    return sorted(pending)
+    return sorted(name for each in _UPDATE_ORDER for name in each.find_pending_proxies(cluster))
 
 
 def find_restarts(
@@ -77,15 +64,10 @@ def may_restart_in_deployment(cluster: ClusterContext, version: str) -> bool:
 
 def list_proxies(nodes: Iterable[NodeObject]) -> list[str]:
     """Return the nodes whose proxy is affected when an API server is added or removed."""
-    return [
-        get_name(node_obj)
-        for node_obj in nodes
-        if health.is_deployed(node_obj) and not termination.is_terminating(node_obj)
-    ]
+    return [get_name(node_obj) for node_obj in nodes if is_maintained(node_obj)]
 
 
 def update_proxies(operation: Operation, scope: ProxyScope) -> None:
-    """Update those of the planned nodes' proxies that need it."""
     if not scope.planned:
         return
     run = operation.run

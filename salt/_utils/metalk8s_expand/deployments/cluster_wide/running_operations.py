@@ -83,8 +83,7 @@ def ensure_none_running(
 ) -> None:
     """Raise LockedError if a MetalK8s orchestration, such as an upgrade, is running on this master.
 
-    The job IDs in ``ignored_jobs`` do not count. ``consequence`` completes the error message:
-    "another operation runs on this cluster, so ...".
+    ``consequence`` completes the message "another operation runs on this cluster, so ...".
     """
     raise_if_error(build_error(list_operations(cluster, ignored_jobs), consequence))
 
@@ -108,10 +107,6 @@ def watch(run: RunContext) -> Callable[[], None]:
 def build_error(
     running: Sequence[Problem], consequence: str = DEFAULT_CONSEQUENCE
 ) -> LockedError | None:
-    """Build the error that reports other running orchestrations, or return None if there are none.
-
-    ``running`` holds their descriptions, from ``list_operations``.
-    """
     if not running:
         return None
     message = f"another operation runs on this cluster, so {consequence}"

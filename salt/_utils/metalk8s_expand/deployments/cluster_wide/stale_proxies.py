@@ -11,11 +11,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from metalk8s_expand.cluster.nodes import health, termination
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.hints import Hint, join_hints
 from metalk8s_expand.platform.kubernetes.api import MAX_CONNECTIONS
 from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.states import orchestration_result
@@ -37,7 +39,6 @@ def mark_stale(kube: Kube, names: Iterable[str]) -> None:
 
 
 def unmark_stale(kube: Kube, names: Iterable[str]) -> None:
-    """Remove the label that marks a Node's API proxy as outdated. Missing Nodes are ignored."""
     _set_stale_label(kube, names, None)
 
 
@@ -83,12 +84,16 @@ def record_update(
 
 
 def describe_stale(names: Sequence[str]) -> str:
-    """Return a message that says that these nodes' proxies have an outdated list of API servers."""
     return (
         f"the API proxy on {format_first_names(names)} has an outdated list of API servers, and"
         " uses those that it can reach; the next expand updates it if the node is Ready and its"
         " minion responds"
     )
+
+
+def is_maintained(node_obj: NodeObject) -> bool:
+    """Return whether a run keeps this Node's proxy up to date."""
+    return health.is_deployed(node_obj) and not termination.is_terminating(node_obj)
 
 
 def has_succeeded(job_return: object) -> bool:

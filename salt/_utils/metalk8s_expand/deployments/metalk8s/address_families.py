@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 from metalk8s_expand.cluster.config.settings import PILLAR, Settings
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
@@ -20,9 +20,23 @@ def ensure_families_supported(is_metalk8s: Callable[[str], bool], declared: Sett
     only if the nodes or networks in ``declared`` use IPv6.
     """
     problems = [
-        *_find_ipv6_addresses(is_metalk8s, declared),
-        *_find_ipv6_networks(is_metalk8s, declared),
+        InvalidField(
+            f"{PILLAR}:nodes:{node.name}:address",
+            node.address,
+            f"is IPv6, which the deployment of {format_saltenv(node.version)} cannot use",
+            "write the host's IPv4 address in the control-plane network",
+        )
+        for node in declared.nodes.values()
+        if is_ipv6(node.address) and is_metalk8s(node.version)
     ]
+    for key, network in (("pod_cidr", declared.pod_cidr), ("service_cidr", declared.service_cidr)):
+        if not network or not is_ipv6(network):
+            continue
+        versions = sorted({node.version for node in declared.nodes.values()})
+        if saltenvs := ", ".join(map(format_saltenv, filter(is_metalk8s, versions))):
+            message = f"is IPv6, which the deployment of {saltenvs} cannot use"
+            hint = "write the cluster's IPv4 network"
+            problems.append(InvalidField(f"{PILLAR}:networks:{key}", network, message, hint))
     if problems:
         raise SettingsError(
             "MetalK8s deploys IPv4 clusters only; nothing was changed",
@@ -30,34 +44,3 @@ def ensure_families_supported(is_metalk8s: Callable[[str], bool], declared: Sett
             problems=problems,
             hint="fix these problems, then run the same command again",
         )
-
-
-def _find_ipv6_addresses(
-    is_metalk8s: Callable[[str], bool], declared: Settings
-) -> Iterator[InvalidField]:
-    for node in declared.nodes.values():
-        if is_ipv6(node.address) and is_metalk8s(node.version):
-            yield InvalidField(
-                f"{PILLAR}:nodes:{node.name}:address",
-                node.address,
-                f"is IPv6, which the deployment of {format_saltenv(node.version)} cannot use",
-                "write the host's IPv4 address in the control-plane network",
-            )
-
-
-def _find_ipv6_networks(
-    is_metalk8s: Callable[[str], bool], declared: Settings
-) -> Iterator[InvalidField]:
-    networks = {"pod_cidr": declared.pod_cidr, "service_cidr": declared.service_cidr}
-    for key, network in networks.items():
-        if not network or not is_ipv6(network):
-            continue
-        versions = sorted({node.version for node in declared.nodes.values()})
-        saltenvs = [format_saltenv(version) for version in versions if is_metalk8s(version)]
-        if saltenvs:
-            yield InvalidField(
-                f"{PILLAR}:networks:{key}",
-                network,
-                f"is IPv6, which the deployment of {', '.join(saltenvs)} cannot use",
-                "write the cluster's IPv4 network",
-            )

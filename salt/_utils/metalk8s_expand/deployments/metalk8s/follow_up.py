@@ -31,43 +31,50 @@ ISO_MOUNT_POINT = "/srv/scality/metalk8s-{version}"
 def find_follow_up(
     cluster: ClusterContext, nodes_by_role: Mapping[str, Sequence[NodeSpec]]
 ) -> list[FollowUpData]:
-    """Return what the operator should do for the nodes that have taken on these roles."""
     tasks = []
     if masters := nodes_by_role.get(roles.MASTER):
-        tasks.append(_build_backup_task(cluster, masters))
-    volumes = _load_volumes(cluster.kube)
-    infra_nodes = nodes_by_role.get(roles.INFRA, ())
-    if without_volumes := [node for node in infra_nodes if not _select(volumes, node)]:
-        tasks.append(_build_volumes_task(cluster, without_volumes))
-    new_nodes = _list_new_nodes(nodes_by_role)
-    if new_nodes and volumes is None:
-        tasks.append(_build_volume_check(new_nodes))
-    for node in new_nodes:
-        if names := _list_unprepared(cluster.kube, node, _select(volumes, node)):
-            task = dependents.VOLUME_PREPARATION.render(
-                node.name, names, format_saltenv(node.version)
-            )
-            tasks.append(build_follow_up(task.code, [node.name], task.message))
-    return tasks
+        task = advise_backup(
+            "a new master has no backup to restore the bootstrap node from until the next daily"
+            " one",
+            _read_version(cluster, masters[0]),
+        )
+        tasks.append(build_follow_up(task.code, [node.name for node in masters], task.message))
 
-
-def _list_new_nodes(nodes_by_role: Mapping[str, Sequence[NodeSpec]]) -> list[NodeSpec]:
-    """Return the nodes for which every role is new."""
     nodes = {node.name: node for group in nodes_by_role.values() for node in group}
-    role_counts = Counter(node.name for group in nodes_by_role.values() for node in group)
-    return [node for name, node in nodes.items() if role_counts[name] == len(node.roles)]
-
-
-def _load_volumes(kube: Kube) -> dependents.Lookup | None:
+    volumes = {}
     try:
-        return dependents.VOLUMES.load(kube)
+        lookup = dependents.VOLUMES.load(cluster.kube)
+        volumes = {name: lookup({"metadata": {"name": name}}) for name in nodes}
     except UnreachableError as error:
         log.warning("cannot list the Volumes: %s", error)
-        return None
 
+    if bare := [node for node in nodes_by_role.get(roles.INFRA, ()) if not volumes.get(node.name)]:
+        examples = f"{ISO_MOUNT_POINT.format(version=_read_version(cluster, bare[0]))}/examples"
+        message = Hint(
+            "Prometheus, Alertmanager and Loki can only run on an infra node that has Volumes for"
+            " them; to create those, follow 'Provision Storage for Services' in the MetalK8s"
+            f" documentation; the bootstrap node has the examples {examples}/prometheus-sparse.yaml"
+            f" and {examples}/loki-sparse.yaml"
+        )
+        tasks.append(build_follow_up(VOLUMES_CODE, [node.name for node in bare], message))
 
-def _select(volumes: dependents.Lookup | None, node: NodeSpec) -> Sequence[str]:
-    return volumes({"metadata": {"name": node.name}}) if volumes else []
+    # A node is new if all its roles are.
+    role_counts = Counter(node.name for group in nodes_by_role.values() for node in group)
+    new_names = [name for name, node in nodes.items() if role_counts[name] == len(node.roles)]
+    if new_names and not volumes:
+        message = Hint(
+            "the Volumes could not be listed. If a new host has taken the name of a node that had"
+            " any, apply the state metalk8s.volumes to it; to find out, run on the bootstrap"
+            " node: ",
+            Command(f"kubectl get {dependents.VOLUMES.resource}"),
+        )
+        tasks.append(build_follow_up(dependents.UNKNOWN_CODE, new_names, message))
+    for name in new_names:
+        if unprepared := _list_unprepared(cluster.kube, nodes[name], volumes.get(name, ())):
+            saltenv = format_saltenv(nodes[name].version)
+            task = dependents.VOLUME_PREPARATION.render(name, unprepared, saltenv)
+            tasks.append(build_follow_up(task.code, [name], task.message))
+    return tasks
 
 
 def _list_unprepared(kube: Kube, node: NodeSpec, volumes: Sequence[str]) -> Sequence[str]:
@@ -93,38 +100,10 @@ def _get_creation_time(obj: Mapping[str, Any]) -> str:
     return str(obj.get("metadata", {}).get("creationTimestamp", ""))
 
 
-def _build_volume_check(nodes: Sequence[NodeSpec]) -> FollowUpData:
-    message = Hint(
-        "the Volumes could not be listed. If a new host has taken the name of a node that had any,"
-        " apply the state metalk8s.volumes to it; to find out, run on the bootstrap node: ",
-        Command(f"kubectl get {dependents.VOLUMES.resource}"),
-    )
-    return build_follow_up(dependents.UNKNOWN_CODE, [node.name for node in nodes], message)
-
-
 def advise_backup(reason: str, version: str) -> Problem:
     command = Command(f"{ISO_MOUNT_POINT.format(version=version)}/backup.sh")
     advice = "to create a backup and copy it to all masters, run on the bootstrap node: "
     return Problem(BACKUP_CODE, Hint(f"{reason}; {advice}", command))
-
-
-def _build_backup_task(cluster: ClusterContext, masters: Sequence[NodeSpec]) -> FollowUpData:
-    task = advise_backup(
-        "a new master has no backup to restore the bootstrap node from until the next daily one",
-        _read_version(cluster, masters[0]),
-    )
-    return build_follow_up(task.code, [node.name for node in masters], task.message)
-
-
-def _build_volumes_task(cluster: ClusterContext, nodes: Sequence[NodeSpec]) -> FollowUpData:
-    examples = f"{ISO_MOUNT_POINT.format(version=_read_version(cluster, nodes[0]))}/examples"
-    message = (
-        "Prometheus, Alertmanager and Loki can only run on an infra node that has Volumes for them;"
-        " to create those, follow 'Provision Storage for Services' in the MetalK8s documentation;"
-        f" the bootstrap node has the examples {examples}/prometheus-sparse.yaml and"
-        f" {examples}/loki-sparse.yaml"
-    )
-    return build_follow_up(VOLUMES_CODE, [node.name for node in nodes], message)
 
 
 def _read_version(cluster: ClusterContext, node: NodeSpec) -> str:

@@ -24,7 +24,7 @@ from metalk8s_expand.platform.salt.states.orchestration_result import find_minio
 from metalk8s_expand.runs.context import RunContext
 
 
-def find_problems(
+def check_new_host(
     run: RunContext, settings: Settings, node: NodeSpec, over_ssh: States
 ) -> list[Problem]:
     """Run these states up to the check. Stop at the first that fails, and return its failures."""
@@ -60,11 +60,10 @@ def _list_commands(states: States, node: NodeSpec) -> Iterator[list[str]]:
             elif sls := call.list_applied_sls():
                 yield ["state.sls", ",".join(sls), f"saltenv={format_saltenv(node.version)}"]
             else:
-                yield [call.function, *map(_format_keyword, call.keywords.items())]
+                keywords = [
+                    f"{name}={value if isinstance(value, str) else json.dumps(value)}"
+                    for name, value in call.keywords.items()
+                ]
+                yield [call.function, *keywords]
             if call.function == host_states.CHECK_FUNCTION:
                 return
-
-
-def _format_keyword(item: tuple[str, object]) -> str:
-    name, value = item
-    return f"{name}={value if isinstance(value, str) else json.dumps(value)}"

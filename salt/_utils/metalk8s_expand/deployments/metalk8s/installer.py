@@ -25,6 +25,7 @@ from metalk8s_expand.deployments.metalk8s.releases import IN_PROGRESS_ANNOTATION
 from metalk8s_expand.platform.hints import Command
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations
 from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.parsing.schema import as_mapping
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.minions import PING, Minions
 from metalk8s_expand.platform.sanitize import sanitize
@@ -140,7 +141,7 @@ class MetalK8sInstaller(Installer):
     def check_new_host(
         self, run: RunContext, settings: Settings, node: NodeSpec, states: PreparationStates
     ) -> list[Problem]:
-        return host_check.find_problems(run, settings, node, states.over_ssh)
+        return host_check.check_new_host(run, settings, node, states.over_ssh)
 
     def read_kubelet_version(self, cluster: ClusterContext, version: str) -> str | None:
         return package_versions.read_kubelet_version(cluster, version)
@@ -157,16 +158,12 @@ class MetalK8sInstaller(Installer):
     def clear_stale_etcd(
         self, run: RunContext, settings: Settings, node: NodeSpec, leftovers: Sequence[str] | None
     ) -> None:
-        if stale_etcd.may_have_leftovers(leftovers):
-            stale_etcd.clear(run, settings, node)
+        stale_etcd.clear_stale_etcd(run, settings, node, leftovers)
 
     def read_chosen_address(self, minions: Minions, name: str) -> str | None:
         # The deployment sets this grain well before it installs etcd.
         for _, grains in minions.grains([name]):
-            metalk8s_grains = grains.get("metalk8s")
-            if not isinstance(metalk8s_grains, Mapping):
-                continue
-            address = metalk8s_grains.get("control_plane_ip")
+            address = as_mapping(grains.get("metalk8s")).get("control_plane_ip")
             if isinstance(address, str):
                 return address
         return None

@@ -15,13 +15,18 @@ from __future__ import annotations
 
 from collections.abc import Collection, Container, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.nodes import health, roles, ssh_annotations, termination
+from metalk8s_expand.cluster.nodes import health, roles, ssh_annotations
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL, VERSION_LABEL
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.deployments import detection
-from metalk8s_expand.deployments.cluster_wide.stale_proxies import RESPONSE_TIMEOUT_S, has_succeeded
+from metalk8s_expand.deployments.cluster_wide.stale_proxies import (
+    RESPONSE_TIMEOUT_S,
+    has_succeeded,
+    is_maintained,
+)
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.console.names import format_first_names
@@ -142,13 +147,19 @@ class Proxies:
                 problems.append(label_with_node("api-proxy-not-redundant", name, message))
         return problems
 
-    def _rank(self, name: str) -> tuple[bool, bool, int, int, str]:
-        # Earlier failures go first, so that a lasting fault does not reach new nodes in every run.
+    def _rank(self, name: str) -> tuple[object, ...]:
         node_obj = self.nodes[name]
         state = self.states.get(name, ProxyState(frozenset(), frozenset()))
-        usable = len(self.ready_servers & state.servers)
-        is_untouched = not is_restarting(node_obj)
-        return is_untouched, self.is_current(state), _rank_by_role(node_obj), usable, name
+        return (
+            # Earlier failures go first, so that a lasting fault does not reach new nodes each run.
+            not is_restarting(node_obj),
+            self.is_current(state),
+            not roles.has_role(node_obj, roles.MASTER),
+            # This process reaches the API through that proxy, so others try the restart first.
+            is_bootstrap(node_obj),
+            len(self.ready_servers & state.servers),
+            name,
+        )
 
 
 def inspect(
@@ -173,7 +184,7 @@ def inspect(
     if not existing_servers:
         return Proxies()
     # MetalK8s still lists the API server of a terminating Node, but its own proxy is left alone.
-    nodes = _select_maintained(all_nodes)
+    nodes = {name: obj for name, obj in all_nodes.items() if is_maintained(obj)}
     ready = health.list_ready_names(nodes.values())
     selected = [name for name in ready if only is None or name in only]
     # Right after a deployment, a minion may be too busy to respond within Salt's usual timeout.
@@ -226,7 +237,6 @@ def find_node_obstacle(cluster: ClusterContext, node_obj: NodeObject) -> str:
 
 
 def _find_saltenv_obstacle(cluster: ClusterContext, env: str) -> str:
-    """Return why no proxy of this saltenv can be reloaded, or an empty string."""
     return "" if cluster.files.has_file(TEMPLATE, env) else f"{env} does not have {TEMPLATE}"
 
 
@@ -240,15 +250,6 @@ def _list_metalk8s_nodes(cluster: ClusterContext) -> dict[str, NodeObject]:
     if nodes:
         nodes += detection.fill_in_versions(cluster, cluster.kube.nodes(f"!{VERSION_LABEL}"))
     return {get_name(obj): obj for obj in nodes if get_labels(obj).get(VERSION_LABEL) in versions}
-
-
-def _select_maintained(nodes: NodesByName) -> dict[str, NodeObject]:
-    """Return the Nodes whose proxy a run keeps up to date."""
-    return {
-        name: node_obj
-        for name, node_obj in nodes.items()
-        if health.is_deployed(node_obj) and not termination.is_terminating(node_obj)
-    }
 
 
 def _list_api_servers(nodes: NodesByName) -> frozenset[str]:
@@ -282,22 +283,20 @@ def _list_ready_api_servers(
 
 def prefetch_states(cluster: ClusterContext) -> None:
     """Let the minions read their proxies now, for a later ``inspect``."""
-    nodes = _select_maintained(_list_metalk8s_nodes(cluster))
-    cluster.minions().prefetch(health.list_ready_names(nodes.values()), READ_FUNCTION)
+    nodes = filter(is_maintained, _list_metalk8s_nodes(cluster).values())
+    cluster.minions().prefetch(health.list_ready_names(nodes), READ_FUNCTION)
 
 
 def read_states(
     client: Minions, names: Sequence[str], waits_if_silent: bool = False
 ) -> dict[str, ProxyState]:
     """Return the state of the proxy of each node whose minion responds."""
+    run_job = partial(client.run_job, waits_if_silent=waits_if_silent)
     states = {}
     for start in range(0, len(names), BATCH_SIZE):
         batch = names[start : start + BATCH_SIZE]
         unsynced = []
-        responses = client.run_job(
-            batch, READ_FUNCTION, [], RESPONSE_TIMEOUT_S, waits_if_silent=waits_if_silent
-        )
-        for name, response in responses.items():
+        for name, response in run_job(batch, READ_FUNCTION, [], RESPONSE_TIMEOUT_S).items():
             if response is None or find_schema_error(response, READ_SCHEMA):
                 unsynced.append(name)
                 continue
@@ -308,21 +307,11 @@ def read_states(
                 response["stale_container"] or "",
             )
         if unsynced:
-            states.update(_read_host_files(client, unsynced, waits_if_silent))
-    return states
-
-
-def _read_host_files(
-    client: Minions, names: Sequence[str], waits_if_silent: bool
-) -> dict[str, ProxyState]:
-    arguments = [nginx_proxy.CONFIG_PATH, f":{API_PORT}"]
-    returns = client.run_job(
-        names, READ_FILE_FUNCTION, arguments, RESPONSE_TIMEOUT_S, waits_if_silent=waits_if_silent
-    )
-    states = {}
-    for name, grep_output in returns.items():
-        servers = frozenset(nginx_proxy.parse_servers(str(grep_output)))
-        states[name] = ProxyState(servers, servers, NO_MODULE, has_module=False)
+            arguments = [nginx_proxy.CONFIG_PATH, f":{API_PORT}"]
+            returns = run_job(unsynced, READ_FILE_FUNCTION, arguments, RESPONSE_TIMEOUT_S)
+            for name, grep_output in returns.items():
+                servers = frozenset(nginx_proxy.parse_servers(str(grep_output)))
+                states[name] = ProxyState(servers, servers, NO_MODULE, has_module=False)
     return states
 
 
@@ -333,19 +322,6 @@ def describe_wrong_servers(names: Sequence[str]) -> Problem:
         Command("salt '*' mine.update"),
     )
     return Problem("api-proxies-outdated", message)
-
-
-def _rank_by_role(node_obj: NodeObject) -> int:
-    """Return a sort key that orders the restarts of API proxies by the node's role, lowest first.
-
-    Nodes with an API server come before all other nodes. Within its group, the bootstrap node comes
-    last: this process reaches the API through that node's proxy, so the restart is tried out on
-    other nodes first.
-    """
-    rank = 0 if roles.has_role(node_obj, roles.MASTER) else 2
-    if roles.has_role(node_obj, roles.BOOTSTRAP):
-        rank += 1
-    return rank
 
 
 def restart(cluster: ClusterContext, node_obj: NodeObject, clock: Clock) -> object:
@@ -413,20 +389,16 @@ def is_bootstrap(node_obj: NodeObject) -> bool:
 
 
 def get_unready_before_restart(node_obj: NodeObject) -> list[str]:
-    """Return the Pods that ``mark_restarting`` has recorded."""
     return [pod for pod in get_annotations(node_obj)[RESTART_ANNOTATION].split(",") if pod]
 
 
 def mark_restarting(kube: Kube, name: str, unready_pods: Collection[str]) -> None:
-    _annotate(kube, name, ",".join(unready_pods))
+    annotations = {RESTART_ANNOTATION: ",".join(unready_pods)}
+    kube.merge_patch_node(name, {"metadata": {"annotations": annotations}})
 
 
 def unmark_restarting(kube: Kube, name: str) -> None:
-    _annotate(kube, name, None)
-
-
-def _annotate(kube: Kube, name: str, value: str | None) -> None:
-    kube.merge_patch_node(name, {"metadata": {"annotations": {RESTART_ANNOTATION: value}}})
+    kube.merge_patch_node(name, {"metadata": {"annotations": {RESTART_ANNOTATION: None}}})
 
 
 def _resolve_sls(cluster: ClusterContext, node_obj: NodeObject) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 from metalk8s_expand.deployments.cluster_wide import stale_proxies
 from metalk8s_expand.deployments.cluster_wide.proxy_rollout import Rollout, rank_node
@@ -98,14 +97,19 @@ class _Reloads:
             self.is_halted |= rollout.is_halted
 
     def _reload_batch(self, names: Sequence[str], saltenv: str) -> list[str]:
-        """Reload these proxies in parallel, and return the outcomes."""
         run = self._run
         action = f"reloading the API proxy on {format_first_names(names)}"
         run.ensure_can_continue(action)
         run.progress("", "proxies", action)
         run.clock.tick()
         synced = self._sync_modules(names, saltenv)
-        request = self._build_request(saltenv)
+        request = {
+            "template": f"salt://{metalk8s_proxies.TEMPLATE}",
+            "saltenv": saltenv,
+            "masters": {name: {"roles": ["master"]} for name in self._proxies.masters},
+            "required": sorted(self._proxies.ready_servers),
+            "allowed": sorted(self._proxies.existing_servers),
+        }
         returns = run.cluster.minions(resends=False).run_job(
             names, RELOAD_FUNCTION, [request], RELOAD_TIMEOUT_S, waits_if_silent=True
         )
@@ -130,15 +134,6 @@ class _Reloads:
             unsynced, SYNC_FUNCTION, arguments, RELOAD_TIMEOUT_S, waits_if_silent=True
         )
         return {name for name, result in returns.items() if isinstance(result, Mapping)}
-
-    def _build_request(self, saltenv: str) -> dict[str, Any]:
-        return {
-            "template": f"salt://{metalk8s_proxies.TEMPLATE}",
-            "saltenv": saltenv,
-            "masters": {name: {"roles": ["master"]} for name in self._proxies.masters},
-            "required": sorted(self._proxies.ready_servers),
-            "allowed": sorted(self._proxies.existing_servers),
-        }
 
     def _record(self, name: str, job_return: object, was_synced: bool) -> str:
         """Keep the cause of a reload that did not succeed. Return the outcome."""

@@ -77,9 +77,7 @@ def find_stale_ingress_addresses(kube: Kube, settings: Settings) -> list[str]:
         return []
     masters = kube.nodes(roles.format_label_key(roles.MASTER))
     addresses = collect_node_addresses(settings.nodes, masters)
-    master_addresses: set[str] = set()
-    for master in masters:
-        master_addresses.update(addresses[get_name(master)])
+    master_addresses = {address for master in masters for address in addresses[get_name(master)]}
     return [address for address in external_ips if address not in master_addresses]
 
 
@@ -162,20 +160,14 @@ def plan_list_updates(
 def update_node_lists(
     removal: Operation, nodes: Sequence[DepartingNode], kinds: Collection[str]
 ) -> None:
-    """Take removed nodes out of the Kubernetes objects in which MetalK8s lists nodes.
-
-    The objects are those in ``NODE_LISTS`` of the planned ``kinds``, and each is rewritten by a
-    MetalK8s orchestration. A note says if API servers still have a node as an etcd endpoint.
-    """
+    """Take removed nodes out of the Kubernetes objects in which MetalK8s lists nodes."""
     cluster = removal.run.cluster
     version = _find_metalk8s_version(cluster)
     if version is None:
         return
     for node_list in NODE_LISTS:
-        if node_list.kind in kinds:
-            failure = _update_list(removal, node_list, version)
-            if failure:
-                removal.problems.append(Problem("node-list-outdated", failure))
+        if node_list.kind in kinds and (failure := _update_list(removal, node_list, version)):
+            removal.problems.append(Problem("node-list-outdated", failure))
     removal.notes += _describe_stale_etcd_endpoints(cluster, nodes, version)
 
 
@@ -297,7 +289,6 @@ def _describe_stale_etcd_endpoints(
 
 
 def _parse_etcd_hosts(pod: PodObject) -> list[str]:
-    """Return the hosts in the flag ``--etcd-servers`` of an API server's Pod."""
     urls = []
     for container in pod["spec"].get("containers") or ():
         arguments: Sequence[str] = [*container.get("command", ()), *container.get("args", ())]

@@ -32,7 +32,21 @@ def inspect_saltenv(cluster: ClusterContext, settings: Settings, version: str) -
 
 
 def describe_saltenv(version: str, inspection: Inspection) -> SaltenvData:
-    states = _classify_adjustments(inspection)
+    def classify(is_adjusted: object, disrupts: bool) -> AdjustmentState:
+        if inspection.has_failed:
+            return AdjustmentState.UNKNOWN
+        if disrupts:
+            return AdjustmentState.UNAVAILABLE
+        return AdjustmentState.APPLIES if is_adjusted else AdjustmentState.NOT_NEEDED
+
+    states = {
+        Adjustment.CONTROLLER_MANAGER: classify(
+            inspection.skipped, inspection.kills_controller_manager
+        ),
+        Adjustment.COREDNS: classify(inspection.deferred, inspection.restarts_dns),
+        Adjustment.ETCD_LEARNER: classify(True, not inspection.accepts_learner),
+        Adjustment.UNCORDON: classify(inspection.skipped_uncordon, inspection.uncordons),
+    }
     needs_reason = inspection.has_failed or AdjustmentState.UNAVAILABLE in states.values()
     return {
         "version": version,
@@ -40,28 +54,3 @@ def describe_saltenv(version: str, inspection: Inspection) -> SaltenvData:
         "adjustments": {adjustment.value: state.value for adjustment, state in states.items()},
         "reason": sanitize(inspection.reason) if needs_reason else None,
     }
-
-
-def _classify_adjustments(inspection: Inspection) -> dict[Adjustment, AdjustmentState]:
-    if inspection.has_failed:
-        return dict.fromkeys(Adjustment, AdjustmentState.UNKNOWN)
-    return {
-        Adjustment.CONTROLLER_MANAGER: _classify(
-            is_adjusted=bool(inspection.skipped), disrupts=inspection.kills_controller_manager
-        ),
-        Adjustment.COREDNS: _classify(
-            is_adjusted=bool(inspection.deferred), disrupts=inspection.restarts_dns
-        ),
-        Adjustment.ETCD_LEARNER: _classify(
-            is_adjusted=inspection.accepts_learner, disrupts=not inspection.accepts_learner
-        ),
-        Adjustment.UNCORDON: _classify(
-            is_adjusted=bool(inspection.skipped_uncordon), disrupts=inspection.uncordons
-        ),
-    }
-
-
-def _classify(is_adjusted: bool, disrupts: bool) -> AdjustmentState:
-    if disrupts:
-        return AdjustmentState.UNAVAILABLE
-    return AdjustmentState.APPLIES if is_adjusted else AdjustmentState.NOT_NEEDED

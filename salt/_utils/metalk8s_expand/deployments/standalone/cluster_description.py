@@ -50,7 +50,6 @@ class ClusterDescription(TypedDict, total=False):
 
 
 def get_master_address(cluster: ClusterDescription) -> str:
-    """Return the IP address of the Salt master in canonical form."""
     return addresses.canonicalize(str(cluster["bootstrap"]["address"]))
 
 

@@ -57,15 +57,11 @@ _SYNCED_MODULE_TYPES = (
 
 
 class Archive(TypedDict):
-    """The download URL and checksum of a tar archive, such as the one that contains Salt."""
-
     url: str
     sha256: str
 
 
 class ManagedFile(TypedDict):
-    """The content and permissions of a file that ``minion_script.install`` writes on the host."""
-
     content: str
     mode: int
 
@@ -73,7 +69,6 @@ class ManagedFile(TypedDict):
 class InstallRequest(TypedDict):
     """What the master sends over SSH to ``minion_script.install``, which installs a minion."""
 
-    # The archive that contains Salt.
     archive: Archive
     # The extension modules; see ``pack_modules``.
     modules: str
@@ -82,8 +77,6 @@ class InstallRequest(TypedDict):
 
 
 class _ScriptResponse(TypedDict, total=False):
-    """What ``minion_script.install`` reports back to the master after installing a minion."""
-
     # The minion's public key in PEM format.
     public_key: str
     # The archives and files that were installed or replaced.
@@ -150,12 +143,7 @@ def pack_modules(file_server: FileServer, saltenv: str) -> str:
 def ensure_minion_running(
     opts: Mapping[str, Any], target: Target, request: InstallRequest, clock: Clock
 ) -> dict[str, str]:
-    """Install the minion, accept its key, start it and wait until it responds.
-
-    Return the ``changes`` for the Salt state. Raise UnreachableError if the host does not respond
-    over SSH, ConflictError if the master has a different key for this minion ID, and DeployError
-    for any other failure.
-    """
+    """Install the minion, accept its key, start it and wait until it responds."""
     cluster = ClusterContext.from_opts(opts)
     keys = cluster.keys()
     minions = cluster.minions()
@@ -175,10 +163,6 @@ def ensure_minion_running(
 def _run_minion_script(
     ssh: SshClient, target: Target, mode: str, request: Mapping[str, object], timeout_s: float
 ) -> _ScriptResponse:
-    """Send ``minion_script.py`` to the host over SSH, run it, and return its parsed JSON result.
-
-    ``mode`` is ``install`` or ``start``. Raise DeployError if the script reports an error.
-    """
     log.debug("Running the minion installer on %r in mode %s", target.name, mode)
     result = ssh.run_script(target, minion_script, mode, timeout_s, request)
     response = result.require(derive_schema(_ScriptResponse), invalid_code="script-failed")

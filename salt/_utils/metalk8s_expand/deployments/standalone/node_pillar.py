@@ -57,15 +57,11 @@ class NodeAddressData(TypedDict):
 
 
 class ApiServerData(NodeAddressData):
-    """The node name and address of one API server, as listed in a minion's pillar."""
-
     # ``host:port``, for the configuration of each node's API proxy.
     endpoint: str
 
 
 class NodePillarData(TypedDict, total=False):
-    """The ``metalk8s`` key of a minion's pillar: its node, certificates and the control plane."""
-
     node: HostData
     # The path of each certificate without the file extension, by purpose.
     certificates: dict[str, str]
@@ -87,11 +83,7 @@ class NodePillarData(TypedDict, total=False):
 
 
 class NodePillar(TypedDict, total=False):
-    """What this project's external pillar gives one minion, for the states that set up its host.
-
-    It holds the node's roles, address and expected certificates, and the addresses of the control
-    plane. It is empty if the minion is not a node of the cluster.
-    """
+    """What this project's external pillar gives one minion, for the states that set up its host."""
 
     metalk8s: NodePillarData
     # Only for the CA minion.
@@ -156,17 +148,11 @@ def build_node_pillar(
     registered: Iterable[str],
     kubernetes_directory: str = "/etc/kubernetes",
 ) -> NodePillar:
-    """Build a minion's pillar: its roles, certificates, secrets and control-plane addresses.
-
-    ``hosts`` has all hosts of the cluster by name. Return {} if the minion is not among them.
-
-    ``registered`` contains the names of the Nodes in the API.
-    """
+    """Build a minion's pillar: its roles, certificates, secrets and control-plane addresses."""
     host = hosts.get(minion)
     if host is None:
         return {}
     registered_names = set(registered)
-    etcd_hosts = _select_by_role(hosts.values(), roles.ETCD)
     subject = _build_subject(cluster, host)
     data: NodePillarData = {
         "node": host.as_dict(),
@@ -177,8 +163,8 @@ def build_node_pillar(
         "no_proxy": list_no_proxy_hosts(cluster),
         "etcd_members": [
             {"name": member.name, "address": member.address}
-            for member in etcd_hosts
-            if member.name in registered_names
+            for _, member in sorted(hosts.items())
+            if roles.ETCD in member.roles and member.address and member.name in registered_names
         ],
         "authorities": secret_files.read_existing(kubernetes_directory, CA_CERTIFICATE_PATHS),
     }
@@ -238,12 +224,6 @@ def _list_nodes(minion: str, kubeconfig: str) -> tuple[list[NodeObject], str | N
         return [], error.message
 
 
-def _select_by_role(hosts: Iterable[PillarHost], role: str) -> list[PillarHost]:
-    """Return the hosts that have this role and an address, sorted by name."""
-    selected = [host for host in hosts if role in host.roles and host.address]
-    return sorted(selected, key=lambda host: host.name)
-
-
 def _build_policies(
     cluster: ClusterDescription, hosts: Iterable[PillarHost]
 ) -> dict[str, dict[str, object]]:
@@ -263,7 +243,6 @@ def _build_policies(
 
 
 def _build_subject(cluster: ClusterDescription, host: PillarHost) -> signing_policies.Subject:
-    """Return the names and addresses that go into a host's certificates."""
     networks = cluster["networks"]
     # The ``kubernetes`` Service has the first address of the Service network.
     service_address = str(next(ipaddress.ip_network(networks["service"]).hosts()))

@@ -116,7 +116,6 @@ def collect_hosts(
 
 
 def parse_bootstrap_host(cluster: ClusterDescription) -> PillarHost:
-    """Return the bootstrap node as the pillar key ``metalk8s:cluster:bootstrap`` defines it."""
     bootstrap = cluster["bootstrap"]
     taints = roles.build_taints(bootstrap.get("taints") or ())
     return PillarHost(
@@ -128,10 +127,7 @@ def parse_bootstrap_host(cluster: ClusterDescription) -> PillarHost:
 
 
 def load_known_addresses(opts: Mapping[str, Any]) -> dict[str, str]:
-    """Return the IP address of each Node by UID, as last saved in the Salt master's cache.
-
-    The file is updated when the master compiles a minion's pillar. Return {} if it is unreadable.
-    """
+    """Return the IP address of each Node by UID, as last saved in the Salt master's cache."""
     try:
         path = cache.locate_directory(opts) / _KNOWN_ADDRESSES_FILE
         known_addresses = json.loads(path.read_text(encoding="utf-8"))

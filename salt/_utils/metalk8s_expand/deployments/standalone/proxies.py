@@ -42,8 +42,6 @@ LIST_SERVERS_FUNCTION = "metalk8s_expand_host.apiserver_proxy"
 
 @dataclass(frozen=True)
 class ProxyUpdate:
-    """The result of updating the list of API servers in the nodes' local API proxies."""
-
     # The nodes whose proxy was updated.
     updated: tuple[str, ...] = ()
     # The nodes whose proxy still has, or may have, an outdated list.
@@ -84,10 +82,7 @@ def update(
     for env, names in sorted(names_by_saltenv.items()):
         returns.update(_apply_state(client, names, env, before_batch))
         for name in names:
-            if has_succeeded(returns.get(name)):
-                updated.append(name)
-            else:
-                stale.append(name)
+            (updated if has_succeeded(returns.get(name)) else stale).append(name)
     log.debug("API proxies: %s updated, %s stale", len(updated), len(stale))
 
     mark_stale(cluster.kube, stale)

@@ -8,7 +8,7 @@ the host beforehand.
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -56,28 +56,21 @@ class Inspection:
     ``SAMPLE_NAME`` stands for the node's name.
     """
 
-    # The IDs of the states that can be skipped.
+    # These are as in ``Adjustments``.
     skipped: tuple[str, ...] = ()
-    # The IDs of the states whose work can be done once, at the end of the run.
     deferred: tuple[str, ...] = ()
-    # The IDs of the states that uncordon the node, and can be skipped.
     skipped_uncordon: tuple[str, ...] = ()
-    # Whether the deployment works if the node's etcd member already exists as a learner.
-    accepts_learner: bool = False
-    # The IDs of the states that add and check the etcd member.
     registration: tuple[str, ...] = ()
-    # The IDs of the states that would give up on a slow job too early.
-    short_timeouts: tuple[str, ...] = ()
-    # The IDs of the states that use salt-ssh.
     over_ssh: tuple[str, ...] = ()
     mine_updates: tuple[str, ...] = ()
-    # None if the host cannot be prepared beforehand.
     preparation: PreparationStates | None = None
-    # Whether the deployment may still kill the controller managers, despite the adjustments.
+    # The IDs of the states that would give up on a slow job too early.
+    short_timeouts: tuple[str, ...] = ()
+    # Whether the deployment works if the node's etcd member already exists as a learner.
+    accepts_learner: bool = False
+    # What the deployment may still do, despite the adjustments.
     kills_controller_manager: bool = False
-    # Whether the deployment still restarts CoreDNS, despite the adjustments.
     restarts_dns: bool = False
-    # Whether the deployment may still uncordon the node, despite the adjustments.
     uncordons: bool = False
     # Why the remaining disruptions cannot be avoided.
     reason: str = UNRECOGNIZED_STATES
@@ -164,22 +157,22 @@ def _inspect_nodes(
         results = _inspect_saltenv(cluster, settings, list(samples.values()))
         for node_roles, inspection in zip(samples, results, strict=True):
             log.debug("deployment of %s for the roles %s: %r", version, node_roles, inspection)
-            inspections[version, node_roles] = _check_dns_permission(cluster, inspection)
+            inspections[version, node_roles] = inspection
+            if inspection.deferred and not coredns.may_restart(cluster.kube):
+                inspections[version, node_roles] = replace(
+                    inspection, deferred=(), restarts_dns=True, reason=MAY_NOT_RESTART_DNS
+                )
     return {node.name: inspections[node.version, node.roles] for node in nodes}
 
 
 def inspect_deployment(cluster: ClusterContext, settings: Settings, node: NodeSpec) -> Inspection:
-    """Render MetalK8s's deployment for this node, and return which disruptions can be avoided.
-
-    If the SLS cannot be read or rendered, the result allows no changes to it and says why.
-    """
+    """Render MetalK8s's deployment for this node, and return which disruptions can be avoided."""
     return _inspect_nodes(cluster, settings, [node])[node.name]
 
 
 def _inspect_saltenv(
     cluster: ClusterContext, settings: Settings, samples: Sequence[NodeSpec]
 ) -> list[Inspection]:
-    """Inspect the deployment of each of these nodes, which have the same version."""
     if not settings.adjust_deployment:
         return [_leave_unadjusted(node, SETTING_IS_OFF) for node in samples]
     environment = saltenv.format_saltenv(samples[0].version)
@@ -225,12 +218,6 @@ def _leave_unadjusted(node: NodeSpec, reason: str, has_failed: bool = False) -> 
         reason=reason,
         has_failed=has_failed,
     )
-
-
-def _check_dns_permission(cluster: ClusterContext, inspection: Inspection) -> Inspection:
-    if inspection.deferred and not coredns.may_restart(cluster.kube):
-        return replace(inspection, deferred=(), restarts_dns=True, reason=MAY_NOT_RESTART_DNS)
-    return inspection
 
 
 class _Inspector:
@@ -349,13 +336,7 @@ class _Inspector:
 def _build_warnings(
     inspections: Mapping[str, Inspection], adjustments: Mapping[str, Adjustments], voter_count: int
 ) -> list[Problem]:
-    """Return a warning for each disruption by MetalK8s's deployment that cannot be avoided.
-
-    The possible disruptions are adding an etcd voter before it runs, killing the controller
-    managers, restarting CoreDNS, and uncordoning the node early. Each warning names the nodes whose
-    deployment causes it. Both mappings are keyed by node name, and ``voter_count`` is the current
-    number of etcd voters.
-    """
+    """Return a warning for each disruption by MetalK8s's deployment that cannot be avoided."""
     voter_risk = "etcd tolerates one failure less until each member has started"
     if voter_count == 1:
         voter_risk = (
@@ -363,31 +344,25 @@ def _build_warnings(
             " down if that member fails to start"
         )
     warnings = []
-
-    def warn(names: list[str], disruption: str) -> None:
-        if names:
+    disruptions: dict[str, Callable[[str], bool]] = {
+        f"adds the etcd member as a voter before it runs: {voter_risk}": (
+            lambda name: adjustments[name].etcd_join == EtcdJoin.VOTER
+        ),
+        "may end by killing every kube-controller-manager, which then restarts ever more slowly": (
+            lambda name: inspections[name].kills_controller_manager
+        ),
+        "may restart CoreDNS for each node": lambda name: inspections[name].restarts_dns,
+        "may uncordon each node before it is verified, so that workloads can start there": (
+            lambda name: inspections[name].uncordons
+        ),
+    }
+    for disruption, is_caused_by in disruptions.items():
+        if names := list(filter(is_caused_by, adjustments)):
             message = (
                 f"MetalK8s's deployment of {format_first_names(names)} {disruption}. This is not"
                 f" avoided because {inspections[names[0]].reason}"
             )
             warnings.append(to_problem(message))
-
-    warn(
-        [name for name in adjustments if adjustments[name].etcd_join == EtcdJoin.VOTER],
-        f"adds the etcd member as a voter before it runs: {voter_risk}",
-    )
-    warn(
-        [name for name in adjustments if inspections[name].kills_controller_manager],
-        "may end by killing every kube-controller-manager, which then restarts ever more slowly",
-    )
-    warn(
-        [name for name in adjustments if inspections[name].restarts_dns],
-        "may restart CoreDNS for each node",
-    )
-    warn(
-        [name for name in adjustments if inspections[name].uncordons],
-        "may uncordon each node before it is verified, so that workloads can start there",
-    )
     early_restarts = [
         name
         for name in adjustments

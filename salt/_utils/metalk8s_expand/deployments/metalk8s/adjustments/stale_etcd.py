@@ -1,9 +1,4 @@
-"""Clear the etcd Pod and data that a failed deployment has left, before adding a new member.
-
-While the node was not a member of the etcd cluster, that Pod has been crash-looping, so the kubelet
-would wait up to five minutes to restart it. The data of a removed member would keep the new one
-from starting at all.
-"""
+"""Clear the etcd Pod and data that a failed deployment has left, before adding a new member."""
 
 from __future__ import annotations
 
@@ -28,25 +23,21 @@ from metalk8s_expand.runs.context import RunContext
 
 log = logging.getLogger(__name__)
 
-SCRIPT_TIMEOUT_S = clear_etcd.STOP_TIMEOUT_S + clear_etcd.COMMAND_TIMEOUT_S + 15.0
+ETCD_TIMEOUT_S = clear_etcd.STOP_TIMEOUT_S + clear_etcd.COMMAND_TIMEOUT_S + 15.0
 RESPONSE_SCHEMA: Schema = {"changes": [str], "error": str, "is_other_member?": bool}
 ETCD_PATHS = ("/etc/kubernetes/manifests", clear_etcd.DATA_DIRECTORY)
 
 
-def may_have_leftovers(leftovers: Sequence[str] | None) -> bool:
-    """Return whether an earlier deployment may have left an etcd manifest or data on the host.
-
-    ``leftovers`` is None if the preflight could not check the files.
-    """
-    return leftovers is None or any(path.startswith(ETCD_PATHS) for path in leftovers)
-
-
-def clear(run: RunContext, settings: Settings, node: NodeSpec) -> None:
+def clear_stale_etcd(
+    run: RunContext, settings: Settings, node: NodeSpec, leftovers: Sequence[str] | None
+) -> None:
     """Stop the host's etcd and move its data aside over SSH, unless the node has an etcd member.
 
-    Raises QuorumError if the member list cannot be trusted, DeployError if the host
-    cannot be cleared, and UnreachableError if it cannot be reached.
+    That Pod has been crash-looping, so the kubelet would wait up to five minutes to restart it.
+    The data of a removed member would keep the new one from starting at all.
     """
+    if leftovers is not None and not any(path.startswith(ETCD_PATHS) for path in leftovers):
+        return
     etcd = run.cluster.connect_etcd()
     peer_url = etcd_members.format_peer_url(node.address)
     members = etcd.members() if etcd else []
@@ -60,31 +51,28 @@ def clear(run: RunContext, settings: Settings, node: NodeSpec) -> None:
     run.lock.check()
     log.debug("node %s: clearing the etcd Pod and data of an earlier deployment", node.name)
     with run.keep_alive():
-        result = run.cluster.ssh().run_script(target, clear_etcd, peer_url, SCRIPT_TIMEOUT_S)
+        result = run.cluster.ssh().run_script(target, clear_etcd, peer_url, ETCD_TIMEOUT_S)
     response = result.require(RESPONSE_SCHEMA, invalid_code="script-failed")
     error = response["error"]
     changes = ", ".join(response["changes"])
     if error:
+        hint = Hint(
+            "fix that and run the same command again, or reset the host first: ",
+            build_command("remove_node", node.name),
+        )
+        if response.get("is_other_member"):
+            # Do not suggest a reset: that etcd may be a voter that some cluster needs.
+            hint = Hint(
+                f"check that {node.address} is the control-plane address of the right host; to see"
+                " which member runs there, run on the host: ",
+                Command(f"grep initial- {clear_etcd.MANIFEST}"),
+            )
         raise DeployError(
             f"cannot clear the etcd Pod of an earlier deployment, so no member was added: {error}",
             code="stale-etcd-not-cleared",
             problems=[to_problem(f"already done on the host: {changes}")] if changes else (),
-            hint=_choose_hint(node, bool(response.get("is_other_member"))),
+            hint=hint,
             log=etcd_learner.LOG_LOCATION,
         )
     if changes:
         run.progress(node.name, "etcd", f"cleared the stale Pod: {sanitize(changes)}")
-
-
-def _choose_hint(node: NodeSpec, is_other_member: bool) -> Hint:
-    if is_other_member:
-        # Do not suggest a reset: that etcd may be a voter that some cluster needs.
-        return Hint(
-            f"check that {node.address} is the control-plane address of the right host; to see"
-            f" which member runs there, run on the host: ",
-            Command(f"grep initial- {clear_etcd.MANIFEST}"),
-        )
-    return Hint(
-        "fix that and run the same command again, or reset the host first: ",
-        build_command("remove_node", node.name),
-    )

@@ -37,22 +37,15 @@ _ERRNO_BY_CTR_MESSAGE = {
 class Image(TypedDict):
     """A container image: its name in the runtime, and the URL and checksum of its archive."""
 
-    # The name of the image in the container runtime.
     reference: str
-    # The URL of the image archive.
     url: str
-    # The checksum of the image archive.
     sha256: str
 
 
 def unpack(
     url: str, sha256: str, name: str, root: str = "/", cache: str = minion_script.CACHE
 ) -> bool:
-    """Download an archive and unpack it at ``root``. Return False if it was already unpacked.
-
-    Raise DeployError if the checksum does not match or extraction fails, and UnreachableError if
-    the download fails.
-    """
+    """Download an archive and unpack it at ``root``. Return False if it was already unpacked."""
     log.debug("Ensuring that the archive %r is unpacked", name)
     try:
         return bool(minion_script.unpack(url, sha256, name, root, cache))  # type: ignore[no-untyped-call]
@@ -78,7 +71,6 @@ def predict_unpack(name: str, sha256: str, cache: str = minion_script.CACHE) -> 
 
 
 def find_missing_images(images: Sequence[Image]) -> list[Image]:
-    """Return the images whose reference the container runtime does not have."""
     process = subprocess.run(
         [*_CTR_IMAGES, "list", "--quiet"],
         capture_output=True,
@@ -102,10 +94,7 @@ def find_missing_images(images: Sequence[Image]) -> list[Image]:
 
 
 def import_images(images: Sequence[Image]) -> list[str]:
-    """Download images and import them into containerd in parallel. Return the image names.
-
-    Raise a single DeployError that lists every image that failed.
-    """
+    """Download images and import them into containerd in parallel. Return the image names."""
     with ThreadPoolExecutor(max_workers=MAX_PARALLEL_IMPORTS) as pool:
         errors = list(pool.map(_import_image, images))
     # A full disk fails every image with the same message.
@@ -153,7 +142,6 @@ def _import_image(image: Image) -> minion_script.InstallError | None:
 
 
 def _import_archive(archive: IO[bytes]) -> None:
-    """Import an image archive into containerd. Raise InstallError if that fails."""
     process = subprocess.run(
         [*_CTR_IMAGES, "import", "-"],
         stdin=archive,

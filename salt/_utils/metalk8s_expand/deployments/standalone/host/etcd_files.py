@@ -36,8 +36,6 @@ _CLUSTER_ID_FIELD = 2
 
 
 class MemberIdentity(NamedTuple):
-    """The etcd member that a data directory belongs to."""
-
     member_id: int
     cluster_id: int
 
@@ -105,7 +103,6 @@ class MemberFiles:
             self._mount_record.write_text(record)
 
     def has_config(self) -> bool:
-        """Return whether the configuration file exists."""
         return self.config.is_file()
 
     def is_listening(self) -> bool:
@@ -147,7 +144,6 @@ class MemberFiles:
         return config if isinstance(config, dict) else {}
 
     def write_config(self, config: Mapping[str, object]) -> None:
-        """Write etcd's configuration file atomically, readable by root only."""
         import yaml
 
         replace_file(self.config, yaml.safe_dump(config, sort_keys=True), 0o600)

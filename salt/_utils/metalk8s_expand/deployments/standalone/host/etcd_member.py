@@ -291,10 +291,7 @@ def _validate_data(
 
 
 def _find_data_problem(members: Sequence[Member], member: Member, files: MemberFiles) -> str | None:
-    """Return why the local etcd data directory may not be that of ``member``, or None.
-
-    Either its disk is not mounted, or its data belongs to another member or cluster.
-    """
+    """Return why the local etcd data directory may not be that of ``member``, or None."""
     if not _has_started(member):
         return None
     if not files.has_data():
@@ -318,7 +315,6 @@ def _find_data_problem(members: Sequence[Member], member: Member, files: MemberF
 
 
 def _find_cluster_id(members: Sequence[Member], excluding: Member) -> int | None:
-    """Return the etcd cluster ID that a healthy voter other than ``excluding`` reports, or None."""
     for voter in quorum.list_healthy_voters(members):
         if voter != excluding and voter.cluster_id is not None:
             return voter.cluster_id
@@ -461,7 +457,6 @@ def _configure_first_member(files: MemberFiles, desired: DesiredMember) -> Chang
 def _configure_to_join(
     members: Sequence[Member], files: MemberFiles, desired: DesiredMember
 ) -> None:
-    """Write the local etcd's configuration file so that it joins the cluster of ``members``."""
     started_members = [member for member in members if _has_started(member) and member.peer_urls]
     if not started_members:
         raise DeadlineError(

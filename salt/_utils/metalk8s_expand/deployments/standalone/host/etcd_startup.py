@@ -136,7 +136,6 @@ class StartupMonitor:
 
 
 def parse_startup_status(text: str) -> StartupStatus:
-    """Derive the startup progress from etcd's metrics in the Prometheus text format."""
     metrics = _sum_metrics(text)
     if not metrics:
         return StartupStatus()

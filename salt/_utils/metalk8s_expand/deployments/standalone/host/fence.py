@@ -40,11 +40,6 @@ class EpochChange(TypedDict):
 
 
 class FenceChanges(TypedDict, total=False):
-    """A Salt state's ``changes`` after ``check_fencing_epoch``.
-
-    Holds the old and the new epoch stored on the host. Empty if it stays the same.
-    """
-
     epoch: EpochChange
 
 
@@ -86,11 +81,6 @@ def _is_decimal(text: str) -> bool:
 
 
 def _compare_epoch(path: Path, job_epoch: int) -> FenceChanges:
-    """Compare a job's epoch with the one stored in ``path``, without writing.
-
-    Return the old and the new value if the job's is higher or none is stored, and {} if they are
-    equal. Raise LockLostError if the job's is lower.
-    """
     stored_epoch = read_epoch(path)
     if stored_epoch is not None and stored_epoch > job_epoch:
         raise LockLostError(
@@ -114,12 +104,7 @@ def _compare_epoch(path: Path, job_epoch: int) -> FenceChanges:
 
 @contextmanager
 def lock_parent_directory(path: Path) -> Iterator[None]:
-    """Hold an exclusive ``flock`` on the directory of ``path``, and fsync the directory afterward.
-
-    This serializes the jobs that read and update the file. The directory is created if necessary.
-
-    Raise DeployError if the lock is not released in time, or on a file system error.
-    """
+    """Hold an exclusive ``flock`` on the directory of ``path``, and fsync it afterward."""
 
     def try_lock() -> bool | Pending:
         try:

@@ -15,7 +15,6 @@ MAX_OUTPUT_LENGTH = 500
 
 
 def succeeds(command: str, timeout_s: float) -> bool:
-    """Run a shell command, and return whether it exits with code 0 before the timeout."""
     try:
         return _run_shell(command, timeout_s).returncode == 0
     except subprocess.TimeoutExpired:
@@ -23,7 +22,6 @@ def succeeds(command: str, timeout_s: float) -> bool:
 
 
 def run(command: str, timeout_s: float) -> None:
-    """Run a shell command. Raise DeployError if it fails or times out."""
     try:
         process = _run_shell(command, timeout_s)
     except subprocess.TimeoutExpired as error:
