@@ -1,4 +1,4 @@
-"""Track and report the API proxies whose list of API servers is outdated.
+"""What the updates of all API proxies share: the stale label, the batches and the report.
 
 A proxy that stays outdated fails the run, unless its node or minion was down anyway. In both cases
 its Node keeps the stale label, so that a later plan finds it with one request.
@@ -6,12 +6,12 @@ its Node keeps the stale label, so that a later plan finds it with one request.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from metalk8s_expand.cluster.nodes import health, termination
+from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.hints import Hint, join_hints
@@ -28,6 +28,11 @@ if TYPE_CHECKING:
 
 # Reading or reloading a proxy takes a few seconds. This limits the wait for minions that hang.
 RESPONSE_TIMEOUT_S = 30.0
+
+# Each minion of a batch sends a few requests to the Salt master at the same time.
+BATCH_SIZE = 50
+# A single failure may be the fault of its node.
+MAX_FAILURES = 2
 
 
 def mark_stale(kube: Kube, names: Iterable[str]) -> None:
@@ -103,3 +108,40 @@ def has_succeeded(job_return: object) -> bool:
     return all(
         isinstance(state, Mapping) and state.get("result") is True for state in job_return.values()
     )
+
+
+def rank_node(node_obj: NodeObject) -> list[bool]:
+    """Return a sort key that tries a new configuration where a failure matters least."""
+    return [roles.has_role(node_obj, role) for role in (roles.BOOTSTRAP, roles.MASTER)]
+
+
+class Rollout:
+    """Tries one node, and then the rest in batches, so that a bad change reaches few nodes.
+
+    The caller counts the results after each batch. A node whose proxy was not touched, for example
+    because its minion is down, counts as neither.
+    """
+
+    def __init__(self) -> None:
+        self.successes = 0
+        self.failures = 0
+
+    @property
+    def is_halted(self) -> bool:
+        return self.failures >= MAX_FAILURES and self.failures > self.successes
+
+    def split(self, names: Sequence[str]) -> Iterator[Sequence[str]]:
+        """Yield the batches, until all nodes have had their turn or too many have failed."""
+        done = 0
+        while done < len(names) and not self.is_halted:
+            batch = names[done : done + self._choose_size(done)]
+            yield batch
+            done += len(batch)
+
+    def _choose_size(self, done: int) -> int:
+        if self.successes:
+            return BATCH_SIZE
+        if self.failures:
+            return 1
+        # If every node rejects the change, finding that out must not take one job for each.
+        return min(max(1, done // 2), BATCH_SIZE)

@@ -4,9 +4,10 @@ Start at ``deployment`` and ``installer``, which implement ``deployments/interfa
 other modules. The names that differ between releases are in ``releases``.
 
 - To add a node, ``adjustments`` decides how ``deploy_node`` runs, and ``preparation`` runs its host
-  states ahead of time. ``follow_up`` then lists what is left to the operator.
-- When the API servers change, ``proxies`` finds the outdated API proxies. ``proxy_reload`` updates
-  them, and falls back to ``proxy_restart``.
+  states ahead of time. ``leftovers`` clears what an earlier attempt has left on the host, and
+  ``dependents`` lists what is left to the operator.
+- When the API servers change, ``proxies`` finds the outdated API proxies. ``proxy_reload`` reloads
+  them, or else restarts them.
 - To remove a node, ``cluster_wide/removal.py`` uses ``dependents``, ``registry`` and
   ``references``.
 """

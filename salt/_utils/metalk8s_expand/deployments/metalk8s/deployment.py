@@ -14,14 +14,14 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments import detection
 from metalk8s_expand.deployments.interface.deployment import Deployment, PillarReader, ProxyScope
 from metalk8s_expand.deployments.interface.host_profile import HostRequirements
-from metalk8s_expand.deployments.metalk8s import package_versions, proxies, proxy_reload, releases
+from metalk8s_expand.deployments.metalk8s import proxies, proxy_reload, releases
 from metalk8s_expand.deployments.metalk8s.address_families import ensure_families_supported
 from metalk8s_expand.deployments.metalk8s.host_profile import (
     DEFAULTS_FILE,
     PROFILE,
     parse_host_requirements,
 )
-from metalk8s_expand.deployments.metalk8s.installer import INSTALLER
+from metalk8s_expand.deployments.metalk8s.installer import INSTALLER, read_requirements
 from metalk8s_expand.platform.hints import Command
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
 from metalk8s_expand.platform.parsing.schema import get_nested_string
@@ -45,7 +45,7 @@ class MetalK8s(Deployment):
         self, cluster: ClusterContext, version: str, read_pillar: PillarReader
     ) -> HostRequirements:
         defaults = cluster.files.read_yaml(DEFAULTS_FILE, format_saltenv(version))
-        supported = package_versions.read_requirements(cluster, version)
+        supported = read_requirements(cluster, version)
         if defaults is None:
             return supported
         return replace(

@@ -1,36 +1,38 @@
-"""How MetalK8s's ``deploy_node`` adds a node."""
+"""How MetalK8s's ``deploy_node`` adds a node, and which packages it installs."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.interface.host_profile import HostRequirements, PackageSet
 from metalk8s_expand.deployments.interface.installer import AdjustmentPlan, Installer
-from metalk8s_expand.deployments.interface.traits import FailureRule, PreparationStates, Traits
+from metalk8s_expand.deployments.interface.traits import FailureRule, Traits
 from metalk8s_expand.deployments.metalk8s import (
     dependents,
-    follow_up,
-    host_check,
     host_profile,
-    package_versions,
+    leftovers,
     preparation,
     proxies,
-    salt_leftovers,
 )
-from metalk8s_expand.deployments.metalk8s.adjustments import inspection, stale_etcd
+from metalk8s_expand.deployments.metalk8s.adjustments import inspection
 from metalk8s_expand.deployments.metalk8s.releases import IN_PROGRESS_ANNOTATION, NETWORK_MONITOR
+from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Command
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations
 from metalk8s_expand.platform.kubernetes.types import NodeObject
-from metalk8s_expand.platform.parsing.schema import as_mapping
+from metalk8s_expand.platform.parsing.schema import as_mapping, get_nested_string
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.minions import PING, Minions
+from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.platform.sanitize import sanitize
-from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.reports.schema import FollowUpData
+
+log = logging.getLogger(__name__)
 
 _REPOSITORY_HINT = (
     "check that {host} reaches TCP 8080 on the bootstrap node, and that the repositories Pod is"
@@ -106,9 +108,23 @@ TRAITS = Traits(
     ),
 )
 
+VERSIONS_FILE = "metalk8s/versions.json"
+FIRST_ROCKY_RELEASE = 8
+
 
 class MetalK8sInstaller(Installer):
     """Protects the running cluster from the disruptive states of MetalK8s's deployment."""
+
+    set_up_preparation = staticmethod(preparation.set_up)
+    check_prepared_hosts = staticmethod(preparation.check_hosts)
+    check_new_host = staticmethod(preparation.check_new_host)
+    clear_salt_leftovers = staticmethod(leftovers.clear_salt)
+    clear_stale_etcd = staticmethod(leftovers.clear_stale_etcd)
+    find_follow_up = staticmethod(dependents.find_follow_up)
+
+    def read_kubelet_version(self, cluster: ClusterContext, version: str) -> str | None:
+        document = read_versions(cluster, version)
+        return get_nested_string(document, "kubernetes", "version")
 
     def plan_adjustments(
         self,
@@ -128,37 +144,11 @@ class MetalK8sInstaller(Installer):
     ) -> list[Problem]:
         return dependents.warn_about_arrivals(cluster.kube, nodes, current)
 
-    def set_up_preparation(
-        self, run: RunContext, node: NodeSpec, states: PreparationStates
-    ) -> Mapping[str, object]:
-        return preparation.set_up(run, node, states)
-
-    def check_prepared_hosts(
-        self, cluster: ClusterContext, nodes: Sequence[NodeSpec]
-    ) -> dict[str, str]:
-        return preparation.check_hosts(cluster, nodes)
-
-    def check_new_host(
-        self, run: RunContext, settings: Settings, node: NodeSpec, states: PreparationStates
-    ) -> list[Problem]:
-        return host_check.check_new_host(run, settings, node, states.over_ssh)
-
-    def read_kubelet_version(self, cluster: ClusterContext, version: str) -> str | None:
-        return package_versions.read_kubelet_version(cluster, version)
-
     def explain_unfinished(self, node_obj: NodeObject) -> str | None:
         version = get_annotations(node_obj).get(IN_PROGRESS_ANNOTATION)
         if not version:
             return None
         return f"MetalK8s's deployment of version {sanitize(version)} has begun and not ended"
-
-    def clear_salt_leftovers(self, run: RunContext, settings: Settings, node: NodeSpec) -> None:
-        salt_leftovers.clear(run, settings, node)
-
-    def clear_stale_etcd(
-        self, run: RunContext, settings: Settings, node: NodeSpec, leftovers: Sequence[str] | None
-    ) -> None:
-        stale_etcd.clear_stale_etcd(run, settings, node, leftovers)
 
     def read_chosen_address(self, minions: Minions, name: str) -> str | None:
         # The deployment sets this grain well before it installs etcd.
@@ -168,10 +158,52 @@ class MetalK8sInstaller(Installer):
                 return address
         return None
 
-    def find_follow_up(
-        self, cluster: ClusterContext, nodes_by_role: Mapping[str, Sequence[NodeSpec]]
-    ) -> list[FollowUpData]:
-        return follow_up.find_follow_up(cluster, nodes_by_role)
-
 
 INSTALLER = MetalK8sInstaller(TRAITS)
+
+
+def read_requirements(cluster: ClusterContext, version: str) -> HostRequirements:
+    """Return the supported systems and their packages. Both are empty if they are unknown."""
+    packages = as_mapping(read_versions(cluster, version).get("packages"))
+    package_sets = {}
+    # The lists are the same for all systems of the family, and so are the repositories.
+    for release, listed in as_mapping(packages.get("redhat")).items():
+        versions = {
+            str(name): _get_exact_version(each) for name, each in as_mapping(listed).items()
+        }
+        path = f"{format_saltenv(version)}/redhat/{release}"
+        package_sets[str(release)] = PackageSet(path, versions)
+    return HostRequirements(systems=_list_systems(packages), package_sets=package_sets)
+
+
+def _get_exact_version(package: object) -> str:
+    version = str(as_mapping(package).get("version") or "")
+    return version if version[:1].isdigit() else ""
+
+
+def _list_systems(packages: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
+    """Return the major releases of each system, by its ID in os-release."""
+    systems = {}
+    for name, by_release in packages.items():
+        keys = map(str, by_release) if isinstance(by_release, Mapping) else ()
+        releases = tuple(filter(str.isdecimal, keys))
+        if name == "centos":
+            # The later entries are for Rocky Linux with the grain ``os: CentOS``. MetalK8s does not
+            # support CentOS Stream.
+            releases = tuple(each for each in releases if int(each) < FIRST_ROCKY_RELEASE)
+        if releases:
+            systems["rhel" if name == "redhat" else str(name)] = releases
+    # Rocky Linux gets RHEL's packages. Before 134, it has no entry of its own.
+    if "rhel" in systems:
+        releases = tuple(each for each in systems["rhel"] if int(each) >= FIRST_ROCKY_RELEASE)
+        systems.setdefault("rocky", releases)
+    return systems
+
+
+def read_versions(cluster: ClusterContext, version: str) -> Mapping[str, Any]:
+    try:
+        document = cluster.files.read_yaml(VERSIONS_FILE, format_saltenv(version))
+    except UnreachableError as error:
+        log.warning("cannot read %s of %s: %s", VERSIONS_FILE, version, error.message)
+        return {}
+    return document if isinstance(document, Mapping) else {}

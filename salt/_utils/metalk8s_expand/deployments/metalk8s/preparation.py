@@ -1,17 +1,21 @@
-"""Prepare a host with MetalK8s's own states, before it has a Node."""
+"""Check and prepare a host with MetalK8s's own states, before it has a Node."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
+from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.hosts.minion_key import RESPONSE_TIMEOUT_S
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.traits import PreparationStates
-from metalk8s_expand.deployments.metalk8s import releases
+from metalk8s_expand.deployments.metalk8s import leftovers, releases
+from metalk8s_expand.deployments.metalk8s.adjustments import host_states
 from metalk8s_expand.deployments.metalk8s.adjustments.host_states import (
     CHECK_FUNCTION,
     JOB_TIMEOUT_S,
@@ -19,10 +23,21 @@ from metalk8s_expand.deployments.metalk8s.adjustments.host_states import (
     omit_host_check,
 )
 from metalk8s_expand.deployments.metalk8s.adjustments.inspection import SAMPLE_NAME
+from metalk8s_expand.deployments.metalk8s.adjustments.state_calls import (
+    States,
+    list_calls,
+    list_declarations,
+)
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.minions import BATCH_SIZE, PING, find_unresponsive_minions
+from metalk8s_expand.platform.salt.salt_ssh import ROSTER
 from metalk8s_expand.platform.salt.saltenv import PREPARATION, format_saltenv
 from metalk8s_expand.platform.salt.states import generated_sls
-from metalk8s_expand.platform.salt.states.orchestration_result import summarize_return
+from metalk8s_expand.platform.salt.states.orchestration_result import (
+    find_minion_failures,
+    summarize_return,
+)
 from metalk8s_expand.runs.context import RunContext
 
 INSTALL_STATE_ID = "Install the packages"
@@ -53,7 +68,7 @@ Pull the images:
 """
 
 
-def set_up(run: RunContext, node: NodeSpec, found: PreparationStates) -> Mapping[str, object]:
+def set_up(run: RunContext, node: NodeSpec, states: PreparationStates) -> Mapping[str, object]:
     """Store the SLS of the preparation, and return the pillar with this host's states."""
     cluster = run.cluster
     generated_sls.store(cluster.opts, PREPARATION, _SOURCE)
@@ -63,14 +78,14 @@ def set_up(run: RunContext, node: NodeSpec, found: PreparationStates) -> Mapping
         responds = has_minion and minions.run_job([node.name], PING, []).get(node.name) is True
 
     # As in MetalK8s's upgrade, a minion that responds takes itself to the new version.
-    states = {} if responds else _insert_name(found.over_ssh, node)
+    high = {} if responds else _insert_name(states.over_ssh, node)
     if has_minion:
-        states = omit_host_check(states)
-    states["Accept the host's key"] = _declare(
+        high = omit_host_check(high)
+    high["Accept the host's key"] = _declare(
         "metalk8s_expand_key.accepted", name=node.name, timeout=RESPONSE_TIMEOUT_S
     )
-    states.update(_insert_name(found.on_minion, node))
-    states[INSTALL_STATE_ID] = _declare(
+    high.update(_insert_name(states.on_minion, node))
+    high[INSTALL_STATE_ID] = _declare(
         "salt.state",
         sls=_list_sls(cluster, node),
         saltenv=format_saltenv(node.version),
@@ -78,14 +93,14 @@ def set_up(run: RunContext, node: NodeSpec, found: PreparationStates) -> Mapping
     )
     if has_minion:
         # This comes last, because the packages of the previous version may count as conflicts.
-        states["Check the host"] = _declare(
+        high["Check the host"] = _declare(
             "salt.function", name=CHECK_FUNCTION, kwarg=_build_check_arguments(node), tgt=node.name
         )
 
     macro = releases.IMAGE_MACRO.resolve(cluster.files.has_sls, node.version)
     return {
-        "states": chain_states(states),
-        "images": list(found.images),
+        "states": chain_states(high),
+        "images": list(states.images),
         "image_macro": f"{macro.replace('.', '/')}.sls",
         "job_timeout": JOB_TIMEOUT_S,
     }
@@ -134,3 +149,48 @@ def _insert_name(states: Mapping[str, Any], node: NodeSpec) -> dict[str, Any]:
 def _declare(function: str, **arguments: object) -> dict[str, list[object]]:
     module, _, name = function.partition(".")
     return {module: [name, *({key: value} for key, value in arguments.items())]}
+
+
+def check_new_host(
+    run: RunContext, settings: Settings, node: NodeSpec, states: PreparationStates
+) -> list[Problem]:
+    """Run the states up to MetalK8s's check over salt-ssh. Stop at the first that fails."""
+    run.progress(node.name, "plan", "running MetalK8s's own check of the new host")
+    opts = run.cluster.opts
+    # The name may still be that of the old node, whose pillar has secrets.
+    target = node.address
+    leftovers.clear_salt(run, settings, node)
+    roster.store_entry(opts, settings, node, target)
+    try:
+        for command in _list_commands(states.over_ssh, node):
+            with run.keep_alive(interruptible=True):
+                result = run.cluster.salt_ssh().run(ROSTER, target, command)
+            problems = list(find_minion_failures({target: result}))
+            # A sync returns the names of modules, which look like a list of errors.
+            if problems and command[0] != host_states.SYNC_GRAINS_FUNCTION:
+                with suppress(UnreachableError):
+                    leftovers.clear_salt(run, settings, node)
+                return problems
+    finally:
+        roster.delete_entry(opts, target)
+    # The cached grains have the address as their ID, which the new minion would inherit.
+    leftovers.clear_salt(run, settings, node)
+    return []
+
+
+def _list_commands(states: States, node: NodeSpec) -> Iterator[list[str]]:
+    for state_id, state in states.items():
+        is_raw = any(each.get(host_states.RAW_SHELL) for _, each in list_declarations(state))
+        for call in list_calls(state_id, state):
+            if is_raw:
+                yield ["--raw-shell", call.function]
+            elif sls := call.list_applied_sls():
+                yield ["state.sls", ",".join(sls), f"saltenv={format_saltenv(node.version)}"]
+            else:
+                keywords = [
+                    f"{name}={value if isinstance(value, str) else json.dumps(value)}"
+                    for name, value in call.keywords.items()
+                ]
+                yield [call.function, *keywords]
+            if call.function == host_states.CHECK_FUNCTION:
+                return

@@ -5,7 +5,7 @@ second API server would therefore lose API access when the first one fails. This
 lists with the existing API servers. ``proxy_reload`` updates those that differ.
 
 Where a reload cannot work, MetalK8s's state restarts the proxy, which cuts the node off from the
-API for a moment. ``proxy_restart`` decides when to stop doing that.
+API for a moment. ``proxy_reload`` decides when to stop doing that.
 
 The list is rendered from
 https://github.com/scality/metalk8s/blob/128.0.1/salt/metalk8s/kubernetes/apiserver-proxy/files/apiserver-proxy.conf.j2

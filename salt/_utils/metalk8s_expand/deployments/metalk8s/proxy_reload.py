@@ -2,23 +2,48 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
 
+from metalk8s_expand.cluster.nodes import health
+from metalk8s_expand.cluster.nodes.heartbeats import HeartbeatWatch, watch_kubelet
 from metalk8s_expand.deployments.cluster_wide import stale_proxies
-from metalk8s_expand.deployments.cluster_wide.proxy_rollout import Rollout, rank_node
+from metalk8s_expand.deployments.cluster_wide.stale_proxies import Rollout, rank_node
+from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.deployment import ProxyScope
 from metalk8s_expand.deployments.metalk8s import proxies as metalk8s_proxies
 from metalk8s_expand.deployments.metalk8s.proxies import Proxies
-from metalk8s_expand.deployments.metalk8s.proxy_restart import Restarts
+from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.errors import DeadlineError, InvalidField
+from metalk8s_expand.platform.hints import Command, Hint, build_command, join_hints
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.conflicts import TimeLimit, retry_on_conflict
+from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
+from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
 from metalk8s_expand.platform.remote import nginx_proxy
 from metalk8s_expand.platform.sanitize import quote_error
 from metalk8s_expand.runs.operation import Operation
+from metalk8s_expand.runs.output.wait_notice import WaitNotice, describe_problems
 
 RELOAD_FUNCTION = "metalk8s_expand_host.reload_nginx_proxy"
 SYNC_FUNCTION = "saltutil.sync_all"
 # A reload takes a second or two. This leaves time to restore the previous configuration.
 RELOAD_TIMEOUT_S = 90.0
+
+# Stop restarting proxies after this many failures. Their cause could cut every node off the API.
+MAX_FAILURES = 2
+# A node that is cut off stays Ready for up to a minute, which is fewer restarts than this.
+WATCHED_RESTARTS = 5
+# A slow kubelet may replace the bootstrap node's proxy only after the state has returned.
+API_TIMEOUT_S = 45.0
+
+# How long a Pod's status can be outdated once the proxy is back. A leader may still give up 2 s
+# later, and the kubelet retries a failed status update every 10 s.
+STATUS_DELAY_S = 15.0
+# This allows for the kubelet's longest restart back-off, and for a startup probe.
+READY_TIMEOUT_S = 360.0
+POLL_INTERVAL_S = 2.0
 
 
 def update_planned(operation: Operation, scope: ProxyScope) -> None:
@@ -152,3 +177,164 @@ class _Reloads:
         if outcome == nginx_proxy.WRONG_SERVERS:
             self.with_wrong_servers.append(name)
         return outcome
+
+
+class Restarts:
+    """Restarts MetalK8s's proxies one at a time, and keeps the results if that is interrupted."""
+
+    def __init__(self, operation: Operation, proxies: Proxies) -> None:
+        self._operation = operation
+        self._run = operation.run
+        self._proxies = proxies
+        # For each restarted node, the Pods that were not Ready before.
+        self._restarted: dict[str, Collection[str]] = {}
+        self.returns: dict[str, object] = {}
+        self.updated: list[str] = []
+        self.with_wrong_servers: list[str] = []
+
+    def restart(self, names: Sequence[str]) -> None:
+        """Restart these proxies until too many fail, or a node goes down."""
+        if broken := self._proxies.broken:
+            self._operation.problems += map(self._describe_broken, broken)
+            return
+        run = self._run
+        failures = 0
+        for name in names:
+            node_obj = self._proxies.nodes[name]
+            if failures and metalk8s_proxies.is_bootstrap(node_obj):
+                continue
+            if failures == MAX_FAILURES:
+                return
+            unready = retry_on_conflict(
+                partial(self._mark_restarting, name), TimeLimit(API_TIMEOUT_S, run.clock)
+            )
+            if unready is None:
+                return
+            run.progress("", "proxies", f"restarting the API proxy of {name}")
+            self.returns[name] = metalk8s_proxies.restart(run.cluster, node_obj, run.clock)
+            if metalk8s_proxies.was_rejected(self.returns[name]):
+                continue
+            self._restarted[name] = unready
+            if not stale_proxies.has_succeeded(self.returns[name]):
+                failures += 1
+
+    def verify(self) -> None:
+        """Wait for the restarted nodes. Those that recover with the right servers are updated."""
+        if not self._restarted:
+            return
+        run = self._run
+        kube = run.cluster.kube
+        names = format_first_names(list(self._restarted))
+        run.progress("", "proxies", f"waiting for the system Pods on {names} to be Ready")
+        notice = WaitNotice(run.progress, run.clock, "", "proxies")
+        unrecovered = wait_for_nodes(kube, self._restarted, run.stoppable_clock, notice.update)
+        self._operation.problems += unrecovered.values()
+        recovered = [name for name in self._restarted if name not in unrecovered]
+        states = metalk8s_proxies.read_states(run.cluster.minions(), recovered)
+        for name in recovered:
+            if not stale_proxies.has_succeeded(self.returns[name]):
+                continue
+            metalk8s_proxies.unmark_restarting(kube, name)
+            state = states.get(name)
+            if state is None or state.stale_container:
+                continue
+            if self._proxies.is_current(state):
+                self.updated.append(name)
+            elif state.servers:
+                self.with_wrong_servers.append(name)
+        stale_proxies.unmark_stale(kube, self.updated)
+
+    def _describe_broken(self, name: str) -> Problem:
+        message = Hint(
+            "it is not Ready since the restart of its API proxy, so no other proxy is restarted; ",
+            metalk8s_proxies.build_repair_hint(self._run.cluster, self._proxies.nodes[name]),
+            "; if the node is down for another reason, run this on the bootstrap node, then"
+            " the same command again: ",
+            Command(f"kubectl annotate node {name} {metalk8s_proxies.RESTART_ANNOTATION}-"),
+        )
+        return label_with_node("proxy-restart-unrecovered", name, message)
+
+    def _mark_restarting(self, name: str) -> Collection[str] | None:
+        """Annotate a Node and return its unready Pods. Return None if a restarted node is down."""
+        kube = self._run.cluster.kube
+        recent = map(kube.node, list(self._restarted)[-WATCHED_RESTARTS:])
+        if any(health.find_ready_problems(node_obj) for node_obj in recent if node_obj):
+            return None
+        self._run.ensure_can_continue(f"restarting the API proxy of {name}")
+        node_obj = self._proxies.nodes[name]
+        if metalk8s_proxies.is_restarting(node_obj):
+            # An earlier restart may be the reason why any other Pod is not Ready.
+            return metalk8s_proxies.get_unready_before_restart(node_obj)
+        unready = verification.find_unready_essential_pods(kube, node_obj)
+        metalk8s_proxies.mark_restarting(kube, name, unready)
+        return unready
+
+
+def wait_for_nodes(
+    kube: Kube,
+    ignored_pods: Mapping[str, Collection[str]],
+    clock: Clock,
+    report_wait: Callable[[str], None],
+) -> dict[str, Problem]:
+    """Wait until these nodes' kubelets have reconnected and their essential Pods are Ready.
+
+    ``ignored_pods`` maps each node to the Pods that were not Ready before its restart. Call this
+    after the last restart. Return a problem for each node that does not recover in time, by name.
+
+    The restart cuts a node off from the API for more than ten seconds. That is longer than the
+    leading controller manager and scheduler may fail to renew their Leases, so they exit and are
+    restarted. The kubelet is cut off too. Right after the restart, the API therefore still shows
+    these Pods and the proxy's own Pod as Ready, although they are not.
+    """
+    names = list(ignored_pods)
+    kubelets = {name: watch_kubelet(kube, name) for name in names}
+    clock.sleep(STATUS_DELAY_S)
+    # The last known problems of each node that has not recovered. None until it has been checked.
+    pending: dict[str, list[Problem] | None] = dict.fromkeys(names)
+
+    def check_pending() -> list[Problem]:
+        for name in list(pending):
+            pending[name] = _find_recovery_problems(kube, name, kubelets[name], ignored_pods[name])
+            if not pending[name]:
+                del pending[name]
+        if problems := [each for found in pending.values() for each in found or ()]:
+            report_wait(describe_problems(problems))
+        return [to_problem(f"{name} has not recovered") for name in pending]
+
+    wait = Wait("the nodes to recover", READY_TIMEOUT_S, POLL_INTERVAL_S)
+    try:
+        wait_until(wait, check_pending, clock)
+    except DeadlineError as error:
+        # If a node could not be checked, the wait's own problem is the API error.
+        return {
+            name: _describe_unrecovered(name, problems or error.problems)
+            for name, problems in pending.items()
+        }
+    return {}
+
+
+def _find_recovery_problems(
+    kube: Kube, name: str, kubelet: HeartbeatWatch, ignored_pods: Collection[str]
+) -> list[Problem]:
+    node_obj = kube.node(name)
+    if node_obj is None:
+        return []
+    problems = health.find_ready_problems(node_obj) + kubelet.find_problems(name)
+    for pod, pod_problems in verification.find_unready_essential_pods(kube, node_obj).items():
+        if pod not in ignored_pods:
+            problems += pod_problems
+    # The kubelet deletes the proxy's mirror Pod before it creates the new one.
+    proxy_pod = f"apiserver-proxy-{name}"
+    if kube.pod(SYSTEM_NAMESPACE, proxy_pod) is None:
+        problems.append(to_problem(f"Pod {SYSTEM_NAMESPACE}/{proxy_pod} does not exist"))
+    return problems
+
+
+def _describe_unrecovered(name: str, problems: Sequence[Problem | InvalidField]) -> Problem:
+    message = Hint(
+        "its recovery from the restart of its API proxy was not confirmed in time: ",
+        join_hints(problems),
+        "; check it again: ",
+        build_command("health", name),
+    )
+    return label_with_node("proxy-restart-unrecovered", name, message)

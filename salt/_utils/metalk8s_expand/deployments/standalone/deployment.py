@@ -5,7 +5,13 @@ from __future__ import annotations
 from functools import partial
 
 from metalk8s_expand.cluster.certificates.expiry import Renewal
-from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.config.settings import (
+    INVALID_ARGUMENTS_MESSAGE,
+    PILLAR,
+    Settings,
+    build_pillar_error,
+    raise_problems,
+)
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments import detection
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import record_update
@@ -14,8 +20,8 @@ from metalk8s_expand.deployments.interface.host_profile import HostRequirements
 from metalk8s_expand.deployments.standalone import proxies
 from metalk8s_expand.deployments.standalone.host_profile import PROFILE
 from metalk8s_expand.deployments.standalone.installer import INSTALLER
-from metalk8s_expand.deployments.standalone.roles import ensure_roles_supported
 from metalk8s_expand.deployments.standalone.sls_names import RENEWAL
+from metalk8s_expand.platform.errors import InvalidField, raise_if_error
 from metalk8s_expand.platform.hints import Command
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.parsing.schema import get_nested_string
@@ -25,6 +31,9 @@ from metalk8s_expand.runs.operation import Operation
 # Every node imports this image, unless the master's pillar names another.
 BUSYBOX = "docker.io/library/busybox:1.37"
 
+_ROLES_MESSAGE = "has master without etcd, which the standalone deployment does not support"
+_ROLES_HINT = "add the role etcd: its API server uses the etcd member on its own node"
+
 
 class Standalone(Deployment):
     """The states that this project ships. They are the same for every version."""
@@ -33,7 +42,7 @@ class Standalone(Deployment):
     installer = INSTALLER
 
     def ensure_supported(self, cluster: ClusterContext, settings: Settings) -> None:
-        ensure_roles_supported(partial(detection.is_standalone, cluster), settings)
+        ensure_roles_supported(cluster, settings)
 
     def read_host_requirements(
         self, cluster: ClusterContext, version: str, read_pillar: PillarReader
@@ -71,3 +80,21 @@ class Standalone(Deployment):
         result = proxies.update(cluster, nodes, down, before_batch)
         returns = {name: value for name, value in result.job_returns.items() if name not in down}
         record_update(operation, result.updated, set(result.stale), down - scope.required, returns)
+
+
+def ensure_roles_supported(cluster: ClusterContext, declared: Settings) -> None:
+    """Raise SettingsError if the standalone deployment would deploy a master without etcd."""
+    problems = {}
+    for node in declared.nodes.values():
+        if not node.is_master or node.is_etcd or not detection.is_standalone(cluster, node.version):
+            continue
+        if node.arguments and not node.profile:
+            problem = InvalidField(
+                f"add_node:{node.name}:roles", list(node.roles), _ROLES_MESSAGE, _ROLES_HINT
+            )
+            raise_problems(INVALID_ARGUMENTS_MESSAGE, [problem], node.name, code="invalid-argument")
+        entry = f"profiles:{node.profile}" if node.profile else f"nodes:{node.name}"
+        problems[entry] = InvalidField(
+            f"{PILLAR}:{entry}:roles", list(node.roles), _ROLES_MESSAGE, _ROLES_HINT
+        )
+    raise_if_error(build_pillar_error(list(problems.values())))

@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Any, TypedDict
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import minion_key
-from metalk8s_expand.deployments.standalone import install_hints, minion_script
+from metalk8s_expand.deployments.standalone import minion_script
+from metalk8s_expand.deployments.standalone.host import artifacts
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.parsing.schema import derive_schema
@@ -172,7 +173,7 @@ def _run_minion_script(
             f"the host cannot {mode} its minion: {sanitize_json(response['error'])}",
             code="minion-install-failed",
             node=target.name,
-            hint=install_hints.format_hint(response.get("cause", ""), subject, target.name),
+            hint=artifacts.format_hint(response.get("cause", ""), subject, target.name),
             # A minion that was never started has no log.
             log=minion_key.LOG_LOCATION if mode == "start" else None,
         )

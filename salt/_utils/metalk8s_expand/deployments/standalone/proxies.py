@@ -20,11 +20,12 @@ from metalk8s_expand.cluster.nodes.manifest import (
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments import detection
-from metalk8s_expand.deployments.cluster_wide.proxy_rollout import Rollout, rank_node
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import (
     RESPONSE_TIMEOUT_S,
+    Rollout,
     has_succeeded,
     mark_stale,
+    rank_node,
     unmark_stale,
 )
 from metalk8s_expand.deployments.standalone import sls_names

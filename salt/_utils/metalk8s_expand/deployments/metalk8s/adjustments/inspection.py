@@ -8,9 +8,11 @@ the host beforehand.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import Any
 
 from metalk8s_expand.cluster import coredns
 from metalk8s_expand.cluster.config.settings import PILLAR, Settings
@@ -18,16 +20,18 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url
-from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.nodes import health, roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.installer import AdjustmentPlan
 from metalk8s_expand.deployments.interface.traits import Adjustments, EtcdJoin, PreparationStates
-from metalk8s_expand.deployments.metalk8s import images, releases
+from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.deployments.metalk8s.adjustments import host_states, rules, state_calls
 from metalk8s_expand.deployments.metalk8s.adjustments.state_calls import Call, States
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
 from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_name
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import saltenv
 from metalk8s_expand.platform.salt.file_server import FileServer
@@ -46,6 +50,10 @@ UNRECOGNIZED_STATES = "its states do not match any MetalK8s version that this re
 SAMPLE_NAME = "metalk8s-expand-sample"
 # How many levels of nested orchestrations are inspected.
 MAX_NESTING = 3
+
+# The container runtime needs this image, so no Pod lists it.
+SANDBOX_IMAGE = "pause"
+PROXY_POD = "apiserver-proxy"
 
 
 @dataclass(frozen=True)
@@ -92,7 +100,7 @@ def plan_adjustments(
     inspections = _inspect_nodes(cluster, settings, nodes)
     voters = quorum.list_voters(members)
 
-    cluster_images = images.ClusterImages(cluster.kube)
+    cluster_images = ClusterImages(cluster.kube)
 
     adjustments = {}
     blockers = {}
@@ -376,3 +384,41 @@ def _build_warnings(
         )
         warnings.append(Problem("coredns-restarts-early", advice))
     return warnings
+
+
+class ClusterImages:
+    """The images of kube-system's DaemonSets, of CoreDNS and of the bootstrap node's Pods.
+
+    Only their names are used, such as ``etcd``. The node's saltenv supplies the registry and the
+    tag, and images that it does not have are left to the kubelet.
+    """
+
+    def __init__(self, kube: Kube) -> None:
+        daemon_sets = kube.daemon_sets(SYSTEM_NAMESPACE)
+        dns = kube.get(coredns.DEPLOYMENT) or {}
+        self._common = {SANDBOX_IMAGE}.union(*map(_list_images, daemon_sets))
+        self._dns = _list_images(dns)
+        # The bootstrap node has every role, and so every static Pod.
+        self._by_static_pod = {
+            get_name(pod).removesuffix(f"-{node}"): _list_images(pod)
+            for node in map(get_name, kube.nodes(roles.format_label_key(roles.BOOTSTRAP)))
+            for pod in kube.list_cached_pods(node)
+        }
+
+    def select(self, node_roles: Iterable[str]) -> tuple[str, ...]:
+        names = self._common.union(self._by_static_pod.get(PROXY_POD, ()))
+        for role in node_roles:
+            for pod in health.STATIC_PODS.get(role, ()):
+                names.update(self._by_static_pod.get(pod, ()))
+            if role == roles.INFRA:
+                names |= self._dns
+        return tuple(sorted(names))
+
+
+def _list_images(workload: Mapping[str, Any]) -> set[str]:
+    """Return the names of the images of a Pod, or of a controller's Pod template."""
+    spec = workload.get("spec") or {}
+    spec = (spec.get("template") or {}).get("spec") or spec
+    containers = [*(spec.get("initContainers") or ()), *(spec.get("containers") or ())]
+    references = [each["image"] for each in containers if each.get("image")]
+    return {re.split("[:@]", reference.rpartition("/")[2])[0] for reference in references}

@@ -5,13 +5,14 @@ from __future__ import annotations
 import errno
 import logging
 import os
+import shlex
 import subprocess
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import IO, TypedDict
 
-from metalk8s_expand.deployments.standalone import install_hints, minion_script
+from metalk8s_expand.deployments.standalone import minion_script
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
 from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.problems import to_problem
@@ -33,6 +34,44 @@ _ERRNO_BY_CTR_MESSAGE = {
     "read-only file system": errno.EROFS,
 }
 
+# The templates of each hint's text, and of the command that ends it, if any.
+_HINTS: Mapping[str, tuple[str, str]] = {
+    minion_script.DISK_FULL: (
+        "free space in {subject} on {host}, or enlarge that file system; to see what uses the"
+        " space, run as root there: ",
+        "du -xh --max-depth=2 {subject} | sort -h | tail",
+    ),
+    minion_script.NO_INODES: (
+        "delete files in {subject} on {host}, or enlarge that file system; to see where most files"
+        " are, run as root there: ",
+        "du -x --inodes --max-depth=2 {subject} | sort -n | tail",
+    ),
+    minion_script.READ_ONLY: (
+        "if the kernel log of {host} shows disk errors, repair the file system; otherwise remove"
+        " the option ro from /etc/fstab and run as root there: ",
+        "mount -o remount,rw {subject}",
+    ),
+    minion_script.STORE_UNREACHABLE: (
+        "check that the artifact store is running and that no firewall blocks it; to test it, run"
+        " on {host}: ",
+        "curl --noproxy '*' --head {subject}",
+    ),
+    minion_script.FILE_NOT_SERVED: (
+        "make the artifact store serve this file; to test it, run on {host}: ",
+        "curl --noproxy '*' --head {subject}",
+    ),
+    minion_script.WRONG_CONTENT: (
+        "restore the original file in the artifact store; if you replaced it on purpose, update its"
+        " checksum in the pillar",
+        "",
+    ),
+    minion_script.NOT_ROOT: ("set ssh:sudo to true, or ssh:user to root, in the pillar", ""),
+    minion_script.MINION_NOT_STARTED: (
+        "to see why the minion does not start, run as root on {host}: ",
+        "journalctl --unit salt-minion --lines 30",
+    ),
+}
+
 
 class Image(TypedDict):
     """A container image: its name in the runtime, and the URL and checksum of its archive."""
@@ -50,7 +89,7 @@ def unpack(
     try:
         return bool(minion_script.unpack(url, sha256, name, root, cache))  # type: ignore[no-untyped-call]
     except minion_script.InstallError as error:
-        hint = install_hints.format_hint(error.cause, error.subject)
+        hint = format_hint(error.cause, error.subject)
         if error.cause in _DOWNLOAD_CAUSES:
             raise UnreachableError(
                 str(error), code="artifact-download-failed", hint=hint
@@ -112,7 +151,7 @@ def import_images(images: Sequence[Image]) -> list[str]:
             "images cannot be imported",
             code="image-import-failed",
             problems=problems,
-            hint=install_hints.format_hint(first.cause, first.subject),
+            hint=format_hint(first.cause, first.subject),
             log=None if first.cause else _LOG_LOCATION,
         )
     return [image["reference"] for image in images]
@@ -157,3 +196,11 @@ def _import_archive(archive: IO[bytes]) -> None:
         if text in stderr:
             raise minion_script.diagnose_file_system(_CONTAINERD_ROOT, error_number)  # type: ignore[no-untyped-call]
     raise minion_script.InstallError(stderr or f"ctr exited with code {process.returncode}")  # type: ignore[no-untyped-call]
+
+
+def format_hint(cause: str, subject: str, host: str = "the node") -> Hint | None:
+    """Return the hint for the cause and subject of an InstallError, or None if there is none."""
+    if cause not in _HINTS:
+        return None
+    text, command = (part.format(subject=shlex.quote(subject), host=host) for part in _HINTS[cause])
+    return Hint(text, Command(command)) if command else Hint(text)
