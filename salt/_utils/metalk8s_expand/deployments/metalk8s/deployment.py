@@ -60,12 +60,27 @@ class MetalK8s(Deployment):
     def select_test_image(
         self, cluster: ClusterContext, version: str, node: str, read_pillar: PillarReader
     ) -> str:
-        return _read_proxy_image(cluster, node) or _format_utils_image(cluster, version)
+        # The proxy's Alpine build of nginx is already on the node, whichever its registry.
+        pod = cluster.kube.pod(SYSTEM_NAMESPACE, f"apiserver-proxy-{node}") or {}
+        for each in (pod.get("spec") or {}).get("containers") or ():
+            if each.get("name") == "nginx" and (image := get_nested_string(each, "image")):
+                return image
+        # This image is large, but its name follows from the version.
+        saltenv = format_saltenv(version)
+        defaults = cluster.files.read_yaml(DEFAULTS_FILE, saltenv)
+        registry = get_nested_string(defaults, "repo", "registry_endpoint") or REGISTRY
+        return f"{registry}/{saltenv}/metalk8s-utils:{version}"
 
     def describe_renewal(self, cluster: ClusterContext, version: str) -> Renewal:
         sls = releases.RENEW_CERTS.resolve(cluster.files.has_sls, version)
+        command = f"salt-run state.orchestrate {sls} saltenv={format_saltenv(version)}"
+
+        def build_command(node: str, path: str) -> Command:
+            pillar = json.dumps({"orchestrate": {"target": node, "certificates": [path]}})
+            return Command(f"{command} pillar={shlex.quote(pillar)}")
+
         return Renewal(
-            partial(_build_renewal_command, sls, format_saltenv(version)),
+            build_command,
             kubeconfigs={f"/etc/{name}" for name in METALK8S_KUBECONFIGS.values()},
             authority_guide="MetalK8s's documentation",
         )
@@ -75,25 +90,3 @@ class MetalK8s(Deployment):
 
     def update_proxies(self, operation: Operation, scope: ProxyScope) -> None:
         proxy_reload.update_planned(operation, scope)
-
-
-def _read_proxy_image(cluster: ClusterContext, node: str) -> str | None:
-    """Return the Alpine build of nginx that is already on the node, whichever its registry."""
-    pod = cluster.kube.pod(SYSTEM_NAMESPACE, f"apiserver-proxy-{node}") or {}
-    for container in (pod.get("spec") or {}).get("containers") or ():
-        if container.get("name") == "nginx":
-            return get_nested_string(container, "image")
-    return None
-
-
-def _format_utils_image(cluster: ClusterContext, version: str) -> str:
-    """Return the metalk8s-utils image. It is large, but its name follows from the version."""
-    saltenv = format_saltenv(version)
-    defaults = cluster.files.read_yaml(DEFAULTS_FILE, saltenv)
-    registry = get_nested_string(defaults, "repo", "registry_endpoint") or REGISTRY
-    return f"{registry}/{saltenv}/metalk8s-utils:{version}"
-
-
-def _build_renewal_command(sls: str, saltenv: str, node: str, path: str) -> Command:
-    pillar = shlex.quote(json.dumps({"orchestrate": {"target": node, "certificates": [path]}}))
-    return Command(f"salt-run state.orchestrate {sls} saltenv={saltenv} pillar={pillar}")

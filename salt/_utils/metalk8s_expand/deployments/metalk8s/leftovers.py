@@ -30,7 +30,7 @@ MAX_WAIT_S = 240
 SALT_TIMEOUT_S = MAX_WAIT_S + reset_host.SERVICE_STOP_TIMEOUT_S + reset_host.COMMAND_TIMEOUT_S
 
 ETCD_TIMEOUT_S = clear_etcd.STOP_TIMEOUT_S + clear_etcd.COMMAND_TIMEOUT_S + 15.0
-RESPONSE_SCHEMA: Schema = {"changes": [str], "error": str, "is_other_member?": bool}
+ETCD_SCHEMA: Schema = {"changes": [str], "error": str, "is_other_member?": bool}
 ETCD_PATHS = ("/etc/kubernetes/manifests", clear_etcd.DATA_DIRECTORY)
 
 
@@ -82,7 +82,7 @@ def clear_stale_etcd(
     log.debug("node %s: clearing the etcd Pod and data of an earlier deployment", node.name)
     with run.keep_alive():
         result = run.cluster.ssh().run_script(target, clear_etcd, peer_url, ETCD_TIMEOUT_S)
-    response = result.require(RESPONSE_SCHEMA, invalid_code="script-failed")
+    response = result.require(ETCD_SCHEMA, invalid_code="script-failed")
     error = response["error"]
     changes = ", ".join(response["changes"])
     if error:

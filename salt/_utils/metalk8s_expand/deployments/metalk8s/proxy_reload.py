@@ -32,7 +32,7 @@ SYNC_FUNCTION = "saltutil.sync_all"
 RELOAD_TIMEOUT_S = 90.0
 
 # Stop restarting proxies after this many failures. Their cause could cut every node off the API.
-MAX_FAILURES = 2
+MAX_FAILED_RESTARTS = 2
 # A node that is cut off stays Ready for up to a minute, which is fewer restarts than this.
 WATCHED_RESTARTS = 5
 # A slow kubelet may replace the bootstrap node's proxy only after the state has returned.
@@ -203,7 +203,7 @@ class Restarts:
             node_obj = self._proxies.nodes[name]
             if failures and metalk8s_proxies.is_bootstrap(node_obj):
                 continue
-            if failures == MAX_FAILURES:
+            if failures == MAX_FAILED_RESTARTS:
                 return
             unready = retry_on_conflict(
                 partial(self._mark_restarting, name), TimeLimit(API_TIMEOUT_S, run.clock)

@@ -193,7 +193,7 @@ def _collect_undeclared_hosts(
         ipaddress.ip_network(cluster["networks"]["service"]),
     ]
 
-    def can_keep_address(name: str) -> bool:
+    def can_keep(name: str) -> bool:
         address = claims[name]
         if address is None or address in trusted_addresses:
             return False
@@ -203,11 +203,10 @@ def _collect_undeclared_hosts(
             return True
         return name in incumbents and incumbent_counts[address] == 1
 
-    verified_hosts = {}
-    for host in hosts:
-        address = str(claims[host.name]) if can_keep_address(host.name) else ""
-        verified_hosts[host.name] = replace(host, address=address)
-    return verified_hosts
+    return {
+        host.name: replace(host, address=str(claims[host.name]) if can_keep(host.name) else "")
+        for host in hosts
+    }
 
 
 def _is_deployed_master(node_obj: NodeObject) -> bool:
