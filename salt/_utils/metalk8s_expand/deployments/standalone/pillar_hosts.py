@@ -1,9 +1,4 @@
-"""Determine the roles and the address of every host, for use in pillars and certificates.
-
-Roles come from the declaration. For an undeclared node, they come from the role labels of its Node,
-which the NodeRestriction admission plugin protects. They never come from grains or annotations,
-which a host can write itself.
-"""
+"""Determine the roles and the address of every host, for use in pillars and certificates."""
 
 from __future__ import annotations
 
@@ -84,6 +79,9 @@ def collect_hosts(
 
     ``known_addresses`` is the result of ``load_known_addresses``. If two undeclared Nodes claim the
     same address, the one that already had it keeps it.
+
+    The roles of an undeclared node come from the labels of its Node, which the NodeRestriction
+    admission plugin protects. They never come from grains or annotations, which a host can write.
     """
     bootstrap = parse_bootstrap_host(cluster)
     api_servers = {

@@ -1,14 +1,4 @@
-"""Monitor the startup of this host's etcd member, and restart a learner that is stalled.
-
-A starting member proposes a Raft entry with its name, and serves no clients until it has applied
-that entry. If a learner receives a snapshot that already contains the entry, it never sees the
-entry being applied. It then stalls until the proposal times out, after five seconds plus twice the
-election timeout. See ``publishV3`` in
-https://github.com/etcd-io/etcd/blob/v3.6.11/server/etcdserver/server.go#L1804
-
-A learner does not vote, so restarting it cannot affect quorum. The kubelet restarts a container
-immediately the first time it exits, so a restart takes one second, compared with seven for waiting.
-"""
+"""Monitor the startup of this host's etcd member, and restart a learner that is stalled."""
 
 from __future__ import annotations
 
@@ -93,7 +83,17 @@ class LocalServer:
 
 @dataclass
 class StartupMonitor:
-    """Tracks the startup of the local learner, and restarts it at most once if it stalls."""
+    """Tracks the startup of the local learner, and restarts it at most once if it stalls.
+
+    A starting member proposes a Raft entry with its name, and serves no clients until it has
+    applied that entry. If a learner receives a snapshot that already contains the entry, it never
+    sees the entry being applied. It then stalls until the proposal times out, after five seconds
+    plus twice the election timeout. See ``publishV3`` in
+    https://github.com/etcd-io/etcd/blob/v3.6.11/server/etcdserver/server.go#L1804
+
+    A learner does not vote, so restarting it cannot affect quorum. The kubelet restarts a container
+    at once the first time it exits, so a restart takes one second, compared with seven for waiting.
+    """
 
     server: LocalServer
     clock: Clock
