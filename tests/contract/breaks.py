@@ -24,6 +24,8 @@ BREAKS: list[str] = [
     # Null no longer selects the default.
     "argument runners/metalk8s_expand.* *=None",
     "argument modules/metalk8s_expand.check_ssh *=None",
+    # Only the lab has our roster under MetalK8s's name.
+    "function roster/kubernetes.targets",
 ]
 
 

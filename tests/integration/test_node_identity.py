@@ -71,11 +71,9 @@ def test_terminating_node_is_left_alone_until_the_hint_is_followed(
     assert blocker in runner.health()["error"]["problems"]
     assert FINALIZER in runner.declare()["undescribed"]["old"]
     assert FINALIZER in runner.preflight()["findings"][0]["found"]
-    for test in (True, False):
-        state = master.registered("old", test=test)
-        assert (state["result"], FINALIZER in state["comment"]) == (False, True)
-    with pytest.raises(ConflictError):
-        runner.register("old")
+    for dry_run in (True, False):
+        with pytest.raises(ConflictError, match=FINALIZER):
+            runner.register("old", dry_run=dry_run)
     with pytest.raises(ConflictError):
         node_registration.uncordon(kube, "old")
     assert kube.node("old") == before

@@ -35,7 +35,7 @@ def test_module_of_minions_imports_no_deployment() -> None:
     """Each process that a minion starts for a job loads it."""
     path = SALT / "_modules" / "metalk8s_expand_host.py"
     modules = imported_by(f"import runpy; runpy.run_path({str(path)!r})")
-    assert "metalk8s_expand.operations.preflight.facts_request" in modules
+    assert "metalk8s_expand.cluster.certificates.inspection" in modules
     assert {"http.client", "metalk8s_expand.platform.remote.reset_host"}.isdisjoint(modules)
 
 

@@ -18,7 +18,6 @@ EXPLAINED_EXPRESSIONS = {
     ("build.py", "PLUGIN_PRELUDE.format(build=build)"),
     ("launcher.py", "ctypes.get_errno()"),
     ("metalk8s_expand.py", "ANSI_CODES[style]"),
-    ("syntax.py", "line.partition(' #')[0]"),
     # This describe_node is not the one that takes a code.
     ("contacts.py", "node"),
 }

@@ -21,7 +21,7 @@ from metalk8s_expand.operations.pod_test.image import PodTestImages
 from metalk8s_expand.operations.pod_test.runner import PodTest
 from metalk8s_expand.operations.preflight.checks.facts import HostFacts
 from metalk8s_expand.operations.preflight.findings import PreflightResult
-from metalk8s_expand.platform.errors import DeployError, ExpandError, PreflightError
+from metalk8s_expand.platform.errors import ExpandError, PreflightError
 from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
 from metalk8s_expand.platform.salt.states.orchestrations import Orchestrations
 from metalk8s_expand.runs.context import RunContext
@@ -82,10 +82,6 @@ class Expansion(Operation):
     learners: dict[str, Learner] = field(default_factory=dict)
     # Whether a monitor reports on the Pod network, so that it can be verified.
     monitors_pod_network: bool = False
-    # The result of each node's latest Pod test, which is None if it passed.
-    pod_test_results: dict[str, DeployError | None] = field(default_factory=dict)
-    # The nodes that failed the Pod test in an earlier run.
-    earlier_pod_test_failures: set[str] = field(default_factory=set)
 
     @classmethod
     def create(cls, run: RunContext, settings: Settings, options: ExpandOptions) -> Expansion:

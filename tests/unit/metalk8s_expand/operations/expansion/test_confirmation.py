@@ -242,7 +242,7 @@ class TestDryRun:
         runner.cluster.kube.nodes_by_name["w-1"]["metadata"]["labels"] = {}
         report = runner.expand(plan=digest, dry_run=True)
         assert report["refusal"]["problems"] == [
-            "node w-1: was not in the plan, and now needs steps"
+            "node w-1: its addition or repair was not in the plan"
         ]
 
     def test_dry_run_is_text_for_people(

@@ -39,8 +39,7 @@ from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.registration.blockers import find_unlabeled_member
 from metalk8s_expand.operations.registration.orphaned_pods import predict_remaining_pods
-from metalk8s_expand.operations.registration.ownership_record import LEGACY_CONFIG_MAP
-from metalk8s_expand.operations.registration.ownership_store import read_records
+from metalk8s_expand.operations.registration.ownership_store import load_records
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import raise_if_error
@@ -76,8 +75,7 @@ def compute_plan(
     """
     selected = settings.select_nodes(names)
     selected_names = None if names is None else [node.name for node in selected]
-    legacy = cluster.kube.config_map(*LEGACY_CONFIG_MAP)
-    records = read_records(cluster.kube, selected_names, legacy)
+    records = load_records(cluster.kube, selected_names)
     observed = node_registration.RegisteredNodes(snapshot.nodes, *records)
     active, deployed = _classify_nodes(selected, snapshot.nodes)
     journal = read_journal(cluster.kube)
