@@ -19,7 +19,7 @@ from metalk8s_expand.cluster.nodes.health import (
 from metalk8s_expand.cluster.nodes.heartbeats import LEASES_PATH
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.kubernetes.api import MERGE_PATCH
-from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
+from metalk8s_expand.platform.kubernetes.objects import format_micro_time
 
 NODES_PATH = "/api/v1/nodes"
 # Only workers: even a large cluster has few control-plane nodes.

@@ -36,10 +36,10 @@ from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.platform.child_process import ensure_can_fork
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject
 from metalk8s_expand.platform.salt import running_jobs
-from metalk8s_expand.platform.salt.pillar.compilation import read_declared_pillar
-from metalk8s_expand.platform.salt.pillar.overlay import PillarOverlay
+from metalk8s_expand.platform.salt.pillar import read_declared_pillar
+from metalk8s_expand.platform.salt.pillar_overlay import PillarOverlay
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION
 from tests.fakes.minions import FakeMinions, live_minions
 from tests.fakes.orchestrations import SUCCESS

@@ -41,7 +41,7 @@ from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
 from metalk8s_expand.platform.kubernetes.api import MERGE_PATCH
-from metalk8s_expand.platform.kubernetes.ports import KUBELET_PORT
+from metalk8s_expand.platform.kubernetes.objects import KUBELET_PORT
 from tests.integration.apiserver import ADVERTISED
 
 ROOT = Path(__file__).resolve().parents[1]

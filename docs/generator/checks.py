@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 
 from docs.generator.markdown import format_table
 from docs.generator.source import LIBRARY, parse_file
-from metalk8s_expand.cluster.config.thresholds import DESCRIPTIONS, RANGES, Thresholds
+from metalk8s_expand.cluster.config.preflight import DESCRIPTIONS, RANGES, Thresholds
 from metalk8s_expand.deployments.metalk8s import host_profile as metalk8s
 from metalk8s_expand.deployments.standalone import host_profile as standalone
 from metalk8s_expand.operations.preflight import findings

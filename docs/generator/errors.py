@@ -10,7 +10,7 @@ from docs.generator.checks import describe_requirement
 from docs.generator.code_meanings import MEANINGS
 from docs.generator.markdown import GENERATED_NOTICE, format_table
 from docs.generator.source import LIBRARY, ROOT, parse_file
-from metalk8s_expand.cluster.config.check_names import CHECK_NAMES
+from metalk8s_expand.cluster.config.preflight import CHECK_NAMES
 from metalk8s_expand.operations.preflight import deployment_checks
 from metalk8s_expand.platform.ssh.failures import HINTS
 

@@ -9,8 +9,7 @@ from typing import Any
 
 from docs.generator.markdown import format_table
 from docs.generator.source import ROOT
-from metalk8s_expand.cluster.config.check_names import CHECK_NAMES
-from metalk8s_expand.cluster.config.thresholds import DESCRIPTIONS, RANGES, Thresholds
+from metalk8s_expand.cluster.config.preflight import CHECK_NAMES, DESCRIPTIONS, RANGES, Thresholds
 
 SCHEMA = ROOT / "pillar" / "metalk8s_expand.schema.json"
 EXAMPLE = ROOT / "pillar" / "metalk8s_expand.sls"

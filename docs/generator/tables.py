@@ -7,9 +7,9 @@ from metalk8s_lab.shipped import SHIPPED
 from docs.generator.markdown import format_table
 from metalk8s_expand.cluster.etcd.members import CLIENT_PORT, PEER_PORT
 from metalk8s_expand.cluster.nodes import roles
-from metalk8s_expand.platform.kubernetes.kubeconfig import DEFAULT_PATH, SALT_OPTION
-from metalk8s_expand.platform.kubernetes.ports import API_PORT, KUBELET_PORT
-from metalk8s_expand.platform.kubernetes.repairs import METALK8S_REPOSITORY_PORT
+from metalk8s_expand.platform.kubernetes.client import DEFAULT_PATH, SALT_OPTION
+from metalk8s_expand.platform.kubernetes.diagnosis import METALK8S_REPOSITORY_PORT
+from metalk8s_expand.platform.kubernetes.objects import API_PORT, KUBELET_PORT
 from metalk8s_expand.platform.remote.host_facts import BGP_PORT
 from metalk8s_expand.platform.salt.cache import DEFAULT_MAX_STORED_REPORTS
 

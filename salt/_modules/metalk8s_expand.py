@@ -71,7 +71,7 @@ def manifest(node, **kwargs):
         {% set labels = salt["metalk8s_expand.manifest"]("worker-1").metadata.labels %}
     """
     _ensure_on_master("manifest")
-    from metalk8s_expand.cluster.config.selection import parse_node_name
+    from metalk8s_expand.cluster.config.arguments import parse_node_name
     from metalk8s_expand.commands import register as commands
     from metalk8s_expand.commands.boundary import module_boundary
 
@@ -104,7 +104,7 @@ def register(node, dry_run=False, **kwargs):
         salt-run salt.cmd metalk8s_expand.register worker-1 dry_run=True
     """
     _ensure_on_master("register")
-    from metalk8s_expand.cluster.config.selection import parse_node_name
+    from metalk8s_expand.cluster.config.arguments import parse_node_name
     from metalk8s_expand.commands import register as commands
     from metalk8s_expand.commands.boundary import module_boundary
 

@@ -58,7 +58,7 @@ if _UNSUPPORTED_REASON:
         return lambda function: function
 
 else:
-    from metalk8s_expand.cluster.config.selection import parse_node_name
+    from metalk8s_expand.cluster.config.arguments import parse_node_name
     from metalk8s_expand.commands import expand as expansion_commands
     from metalk8s_expand.commands import health as health_command
     from metalk8s_expand.commands import lifecycle

@@ -17,8 +17,7 @@ from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.remote import host_facts
 from metalk8s_expand.platform.salt import running_jobs
 from metalk8s_expand.platform.salt.salt_ssh import SaltSsh
-from metalk8s_expand.platform.ssh.client import SshClient
-from metalk8s_expand.platform.ssh.scripts import ScriptResult
+from metalk8s_expand.platform.ssh.client import ScriptResult, SshClient
 from metalk8s_expand.platform.ssh.target import Target
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster

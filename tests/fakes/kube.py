@@ -19,7 +19,7 @@ from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ConflictError, UnreachableError
 from metalk8s_expand.platform.kubernetes.api import MERGE_PATCH
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH, Kube
-from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
+from metalk8s_expand.platform.kubernetes.objects import format_micro_time
 from tests.fakes.clock import FakeClock
 from tests.fakes.nodes import READY
 from tests.fakes.pod_network import FakePodNetwork

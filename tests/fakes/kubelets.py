@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from metalk8s_expand.cluster.nodes.heartbeats import LEASES_PATH
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH
-from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
+from metalk8s_expand.platform.kubernetes.objects import format_micro_time
 from tests.fakes.kube import PODS, FakeKube
 
 NAMESPACE = "ns"

@@ -7,7 +7,7 @@ from typing import Any
 
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.kubernetes.client import LeaseClient
-from metalk8s_expand.platform.kubernetes.metadata import LEASE_NAME, LEASE_NAMESPACE
+from metalk8s_expand.platform.kubernetes.objects import LEASE_NAME, LEASE_NAMESPACE
 from metalk8s_expand.runs.locking.lock import Lock, acquire
 from metalk8s_expand.runs.locking.rules import LeaseHolder
 from tests.fakes.clock import FakeClock

@@ -28,7 +28,7 @@ from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.platform.salt import running_jobs
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.salt.salt_ssh import SaltSsh
-from metalk8s_expand.platform.ssh import command as ssh_command
+from metalk8s_expand.platform.ssh import client as ssh_command
 from metalk8s_expand.platform.ssh.diagnosis import build_error
 from metalk8s_expand.platform.ssh.failures import SSHFailure
 from tests.fakes.clock import FakeClock

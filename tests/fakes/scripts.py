@@ -3,8 +3,8 @@
 import json
 from types import ModuleType
 
+from metalk8s_expand.platform.ssh.client import ScriptResult
 from metalk8s_expand.platform.ssh.process import ProcessResult
-from metalk8s_expand.platform.ssh.scripts import ScriptResult
 
 
 def build_script_result(node: str, script: ModuleType, response: object) -> ScriptResult:

@@ -7,7 +7,7 @@ from pathlib import Path
 from saltfactories.manager import FactoriesManager
 from saltfactories.utils.functional import MultiStateResult
 
-from metalk8s_expand.platform.salt.states import orchestration_result
+from metalk8s_expand.platform.salt import orchestration_result
 from tests import masters
 
 # Like the roles of a node, which get the epoch from the pillar of the orchestration.

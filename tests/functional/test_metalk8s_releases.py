@@ -6,9 +6,9 @@ import json
 
 import pytest
 
+from metalk8s_expand.platform.salt import generated_sls
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, PREPARATION
-from metalk8s_expand.platform.salt.states import generated_sls
-from metalk8s_expand.platform.salt.states.sls_renderer import open_renderer
+from metalk8s_expand.platform.salt.sls_renderer import open_renderer
 from tests.functional.metalk8s_releases import RELEASES, write_tree
 from tests.results import read_deployment
 from tests.simulation.cluster import VERSION, Cluster

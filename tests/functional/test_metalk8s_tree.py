@@ -19,7 +19,7 @@ import pytest
 import salt.config
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.platform.salt.pillar.compilation import read_declared_pillar
+from metalk8s_expand.platform.salt.pillar import read_declared_pillar
 from tests import extension, masters
 from tests.functional import metalk8s_tree
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from metalk8s_expand.platform.salt.states import no_op_states, orchestration_result
+from metalk8s_expand.platform.salt import no_op_states, orchestration_result
 from tests import extension, old_salt
 from tests.functional.test_metalk8s_tree import PREPARED, run
 

@@ -24,7 +24,7 @@ from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.deployments.standalone.host import secret_files
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.salt.pillar.compilation import (
+from metalk8s_expand.platform.salt.pillar import (
     PILLAR_KEY,
     read_declared_pillar,
     read_master_pillar,

@@ -17,8 +17,8 @@ from saltfactories.manager import FactoriesManager
 
 from metalk8s_expand.pillar_guard.isolation import remove_guard
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.salt.pillar.compilation import read_declared_pillar
-from metalk8s_expand.platform.salt.pillar.overlay import MIN_NODES, PillarOverlay
+from metalk8s_expand.platform.salt.pillar import read_declared_pillar
+from metalk8s_expand.platform.salt.pillar_overlay import MIN_NODES, PillarOverlay
 from tests import extension, masters
 from tests.functional.forked_run import run_forked
 

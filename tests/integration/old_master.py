@@ -19,7 +19,7 @@ from typing import Any
 
 import psutil
 
-from metalk8s_expand.cluster.config.check_names import CHECK_NAMES
+from metalk8s_expand.cluster.config.preflight import CHECK_NAMES
 from tests import old_salt
 from tests.functional import bootstrap_host, metalk8s_tree
 from tests.functional.bootstrap_host import ENVIRONMENT, OLD_VERSION, BootstrapHost

@@ -21,7 +21,7 @@ from saltfactories.manager import FactoriesManager
 
 from metalk8s_expand.platform import documentation
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.kubernetes import diagnosis, repairs, retries
+from metalk8s_expand.platform.kubernetes import diagnosis, retries
 from metalk8s_expand.platform.kubernetes.client import Kube
 from tests.extension import ROOT
 from tests.integration.advice import SALTENV, Operator, extract_command
@@ -124,7 +124,7 @@ def test_metalk8s_kubeconfig_is_renewed_by_its_own_state(access: Access) -> None
     access.sign(shift_days=-11)
     access.embed_certificate()
 
-    with mock.patch.object(repairs, "METALK8S_KUBECONFIG", str(access.path)):
+    with mock.patch.object(diagnosis, "METALK8S_KUBECONFIG", str(access.path)):
         error = access.fail()
 
     assert f"the client certificate in the kubeconfig {access.path} expired on" in error.message
@@ -135,11 +135,11 @@ def test_metalk8s_kubeconfig_is_renewed_by_its_own_state(access: Access) -> None
 
 
 def test_standalone_certificate_is_renewed_by_our_state(access: Access) -> None:
-    access.operator.add_sls(repairs.CERTIFICATES_SLS)
+    access.operator.add_sls(diagnosis.CERTIFICATES_SLS)
     access.operator.opts["id"] = "boot_master"
     access.sign(shift_days=-11)
 
-    with mock.patch.object(repairs, "STANDALONE_KUBECONFIGS", (str(access.path),)):
+    with mock.patch.object(diagnosis, "STANDALONE_KUBECONFIGS", (str(access.path),)):
         command = extract_command(access.fail().hint, "salt")
 
     assert command.endswith(f"salt boot state.apply metalk8s.roles.certificates saltenv={SALTENV}")
@@ -177,7 +177,7 @@ def test_missing_credentials_are_not_blamed_on_rbac(access: Access) -> None:
 
 
 def test_suggested_manifest_grants_the_missing_permissions(access: Access, tmp_path: Path) -> None:
-    manifest = tmp_path / "archives" / "0.2.0-abc" / repairs.RBAC_MANIFEST
+    manifest = tmp_path / "archives" / "0.2.0-abc" / diagnosis.RBAC_MANIFEST
     manifest.parent.mkdir(parents=True)
     manifest.write_text((ROOT / "salt/roles/addons/files" / manifest.name).read_text())
     access.sign(name="metalk8s-expand", organization="")
@@ -187,7 +187,7 @@ def test_suggested_manifest_grants_the_missing_permissions(access: Access, tmp_p
 
     assert (error.code, error.cause) == ("api-forbidden", "forbidden")
     _, _, kubeconfig, *arguments = shlex.split(extract_command(error.hint, "kubectl"))
-    assert kubeconfig == repairs.ADMIN_KUBECONFIG
+    assert kubeconfig == diagnosis.ADMIN_KUBECONFIG
     assert access.server.kubectl(*arguments).returncode == 0
     access.assert_works()
 

@@ -18,7 +18,7 @@ from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.nodes.spec import SshSpec
 from metalk8s_expand.operations.preflight.ssh import check_ssh
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.ssh import command, process
+from metalk8s_expand.platform.ssh import client, process
 from metalk8s_expand.platform.ssh.client import SshClient
 from metalk8s_expand.platform.ssh.failures import HINTS
 from metalk8s_expand.platform.ssh.target import Target
@@ -313,7 +313,7 @@ def test_missing_route_and_name_service_are_reported(tmp_path: Path) -> None:
 import json, socket
 from metalk8s_expand.platform.ssh import command
 from metalk8s_expand.platform.ssh.client import SshClient
-from metalk8s_expand.platform.ssh.command import Target
+from metalk8s_expand.platform.ssh.client import Target
 from metalk8s_expand.operations.preflight.ssh import check_ssh
 # The diagnosis starts `ssh -G`, which must not time out on a busy machine.
 command.DIAGNOSIS_TIMEOUT_S = 60
@@ -384,7 +384,7 @@ def test_closed_connection_is_reported(server: Server, listener: Callable[[Serve
 @pytest.fixture
 def patient_diagnosis() -> Iterator[None]:
     """Give `ssh -G` in the diagnosis the time that it needs on a busy machine."""
-    with mock.patch.object(command, "DIAGNOSIS_TIMEOUT_S", HANG_S):
+    with mock.patch.object(client, "DIAGNOSIS_TIMEOUT_S", HANG_S):
         yield
 
 
@@ -439,7 +439,7 @@ def relayed(port: int, delay: float) -> Serve:
 
 @pytest.mark.full
 def test_host_with_late_banner_passes(server: Server, listener: Callable[[Serve], int]) -> None:
-    with mock.patch.object(command, "RETRY_WINDOW_S", 1.0):
+    with mock.patch.object(client, "RETRY_WINDOW_S", 1.0):
         options = (*trusting(server.known_hosts), f"HostKeyAlias=[127.0.0.1]:{server.port}")
         target = server.target(port=listener(relayed(server.port, 1.5)), options=options)
         assert isinstance(check_ssh(SshClient(), [target], TIMEOUT)["w-1"], dict)
@@ -450,7 +450,7 @@ def test_unresponsive_hosts_do_not_delay_other_hosts(
     server: Server, listener: Callable[[Serve], int]
 ) -> None:
     """Check four hosts at a time, with the unresponsive and hanging ones first in line."""
-    with mock.patch.object(command, "RETRY_WINDOW_S", 1.0):
+    with mock.patch.object(client, "RETRY_WINDOW_S", 1.0):
         port = listener(lambda connection: None)
         unresponsive = [server.target(name=f"silent-{number}", port=port) for number in range(12)]
         stuck = [server.target("mk-stuck", name=f"stuck-{number}") for number in range(3)]
@@ -485,7 +485,7 @@ def test_host_that_blocks_the_master_after_a_failed_login(
 
     port = listener(serve)
     options = (*trusting(server.known_hosts), f"HostKeyAlias=[127.0.0.1]:{server.port}")
-    with mock.patch.object(command, "RETRY_WINDOW_S", GENEROUS_S):
+    with mock.patch.object(client, "RETRY_WINDOW_S", GENEROUS_S):
         error = refused(server.target("mk-nobody-of-that-name", port=port, options=options))
     assert error.cause == "key-refused-or-user-unknown"
 
@@ -497,7 +497,7 @@ def test_unknown_host_key_is_diagnosed_and_fetched_with_few_connections(
     serve = mock.Mock(wraps=relayed(server.port, 0.0))
     target = server.target(port=listener(serve), options=trusting(tmp_path / "none"))
 
-    with mock.patch.object(command, "RETRY_WINDOW_S", GENEROUS_S):
+    with mock.patch.object(client, "RETRY_WINDOW_S", GENEROUS_S):
         assert refused(target).cause == "host-key-unknown"
     assert SshClient().scan_keys(target, TIMEOUT).keys
 

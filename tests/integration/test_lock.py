@@ -23,7 +23,7 @@ from metalk8s_expand.deployments.standalone.host import fence
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import LockedError
 from metalk8s_expand.platform.kubernetes.client import Kube, LeaseClient
-from metalk8s_expand.platform.kubernetes.metadata import LEASE_NAME, LEASE_NAMESPACE
+from metalk8s_expand.platform.kubernetes.objects import LEASE_NAME, LEASE_NAMESPACE
 from metalk8s_expand.runs.locking import lock
 from metalk8s_expand.runs.locking.holder import describe_this_process
 from metalk8s_expand.runs.locking.lock import Lock, acquire

@@ -15,7 +15,7 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.client import Etcd
-from metalk8s_expand.cluster.etcd.snapshots.snapshot_policy import SnapshotSettings
+from metalk8s_expand.cluster.etcd.snapshot_policy import SnapshotSettings
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.commands import lifecycle

@@ -14,9 +14,8 @@ import salt.config
 
 from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.hosts import roster, unverified_hosts
-from metalk8s_expand.platform.salt import salt_ssh
-from metalk8s_expand.platform.salt.states import orchestration_result
-from metalk8s_expand.platform.salt.states.orchestrations import Orchestrations
+from metalk8s_expand.platform.salt import orchestration_result, salt_ssh
+from metalk8s_expand.platform.salt.orchestrations import Orchestrations
 from metalk8s_expand.platform.ssh.client import SshClient
 from tests import extension, masters, old_salt
 from tests.integration.sshd import Server, keygen
@@ -41,7 +40,7 @@ JOB = f"""
 import json, sys, time
 sys.path.insert(0, {str(extension.LIBRARY)!r})
 import salt.config
-from metalk8s_expand.platform.salt.states.orchestrations import Orchestrations
+from metalk8s_expand.platform.salt.orchestrations import Orchestrations
 jobs = Orchestrations(salt.config.master_config(sys.argv[1]))
 job = jobs.generate_job_id()
 jobs.start(job, "state", "base", {{}})

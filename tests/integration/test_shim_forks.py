@@ -20,7 +20,7 @@ from pathlib import Path
 import psutil
 
 from metalk8s_expand.platform.child_process import ChildCall
-from metalk8s_expand.platform.salt.states.sls_renderer import open_renderer
+from metalk8s_expand.platform.salt.sls_renderer import open_renderer
 from metalk8s_expand.platform.signals import handle_signals
 from metalk8s_expand.platform.errors import StoppedError
 

@@ -21,7 +21,7 @@ import pytest
 
 from metalk8s_expand.operations.preflight.ssh import check_ssh
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.ssh import command
+from metalk8s_expand.platform.ssh import client
 from metalk8s_expand.platform.ssh.client import SshClient
 from metalk8s_expand.platform.ssh.target import Target
 from tests.integration.sshd import Server, keygen, trusting
@@ -209,6 +209,6 @@ class TestUnreliableProxy:
 
     def test_host_that_blocks_the_second_login(self, jump: JumpHost, tmp_path: Path) -> None:
         jump.option = f"ProxyCommand=sh -c 'mkdir {tmp_path}/used && exec ssh -W %h:%p jump'"
-        with mock.patch.object(command, "RETRY_WINDOW_S", GENEROUS_S):
+        with mock.patch.object(client, "RETRY_WINDOW_S", GENEROUS_S):
             error = fail_login(jump.target(user="mk-denied"))
         assert error.cause == "key-refused-or-user-unknown"

@@ -15,8 +15,8 @@ import pytest
 import yaml
 
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
-from metalk8s_expand.platform.kubernetes.metadata import parse_timestamp
-from metalk8s_expand.platform.salt.untitled_jobs import MIN_AGE_S
+from metalk8s_expand.platform.kubernetes.objects import parse_timestamp
+from metalk8s_expand.platform.salt.running_jobs import MIN_AGE_S
 from tests.advice import extract_command
 from tests.lab import disruption, faults, master_faults
 from tests.lab.clusters import runs_on

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import yaml
 
-from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.cluster.config.preflight import CheckName
 from tests.lab import faults, inventory
 from tests.lab.faults import Fault
 from tests.lab.hosts import lab, on, runner

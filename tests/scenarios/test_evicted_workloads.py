@@ -6,7 +6,7 @@ import pytest
 
 from metalk8s_expand.cluster.workloads.recovery_rules import DISTURBANCE_ANNOTATION
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
+from metalk8s_expand.platform.kubernetes.objects import format_micro_time
 from metalk8s_expand.runs.journal.reader import read_journal
 from tests.fakes.pods import EMPTY, pod
 from tests.simulation import situations

@@ -8,8 +8,8 @@ import pytest
 from salt.exceptions import SaltClientError, SaltRenderError
 
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.salt import job_cache, minions
-from metalk8s_expand.platform.salt.job_cache import ensure_space
+from metalk8s_expand.platform.salt import capacity, minions
+from metalk8s_expand.platform.salt.capacity import ensure_space
 from metalk8s_expand.platform.salt.running_jobs import RunnerProcess
 from metalk8s_expand.runs.locking import holder
 from metalk8s_expand.runs.reports import attempts
@@ -151,7 +151,7 @@ def test_full_job_cache_is_named(cluster):
     with (
         mock.patch.object(minions, "JobReturns", side_effect=SaltClientError("failed")),
         mock.patch("tempfile.TemporaryFile", side_effect=OSError(errno.ENOSPC, "full")),
-        mock.patch.object(job_cache, "ensure_space", ensure_space),
+        mock.patch.object(capacity, "ensure_space", ensure_space),
         pytest.raises(UnreachableError) as caught,
     ):
         minions.Minions(cluster.opts).send_job(["w-1"], "test.ping", [], 0)

@@ -18,9 +18,8 @@ from metalk8s_expand.platform.kubernetes.api import KubeApi
 from metalk8s_expand.platform.remote import host_facts, read_logs
 from metalk8s_expand.platform.remote.redact_logs import REDACTED
 from metalk8s_expand.platform.salt import cache
-from metalk8s_expand.platform.ssh.key_scan import Scan
+from metalk8s_expand.platform.ssh.client import Scan, ScriptResult
 from metalk8s_expand.platform.ssh.process import ProcessResult
-from metalk8s_expand.platform.ssh.scripts import ScriptResult
 from metalk8s_expand.runs.reports import storage
 from tests.fakes.pods import pod
 from tests.fakes.runner import Heard

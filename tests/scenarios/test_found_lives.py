@@ -5,7 +5,7 @@ import pytest
 
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.platform.errors import ConflictError
-from metalk8s_expand.platform.kubernetes.metadata import get_labels
+from metalk8s_expand.platform.kubernetes.objects import get_labels
 from tests.simulation import situations, world
 from tests.simulation.cluster import METALK8S, SPARE_ADDRESS, STANDALONE
 from tests.simulation.machines import MINION, Machine

@@ -8,7 +8,7 @@ import pytest
 from metalk8s_expand.operations.pod_test.routes import READ_FUNCTION
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
-from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
+from metalk8s_expand.platform.kubernetes.objects import format_micro_time
 from tests.results import read_deployment
 from tests.simulation import situations
 from tests.simulation.cluster import METALK8S, SPARE_ADDRESS, STANDALONE

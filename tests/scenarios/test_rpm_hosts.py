@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from metalk8s_expand.platform.salt.states.no_op_states import OVERRIDES_KEY
+from metalk8s_expand.platform.salt.no_op_states import OVERRIDES_KEY
 from tests.results import read_deployment
 from tests.simulation import situations
 from tests.simulation.cluster import METALK8S, SPARE_ADDRESS

@@ -23,7 +23,7 @@ import salt.state  # noqa: F401
 from metalk8s_expand.cluster import etcd_snapshot
 from metalk8s_expand.cluster.config import sources
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.etcd import client, responses
+from metalk8s_expand.cluster.etcd import client
 from metalk8s_expand.deployments.cluster_wide import saltenv_inspector
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection
@@ -32,9 +32,8 @@ from metalk8s_expand.operations.preflight import findings, peer_ports, trials
 from metalk8s_expand.operations.removal import sharing
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.platform import tcp
-from metalk8s_expand.platform.salt import capacity, file_server, job_cache, running_jobs
-from metalk8s_expand.platform.salt.pillar import compilation
-from metalk8s_expand.platform.salt.states import sls_renderer
+from metalk8s_expand.platform.salt import capacity, file_server, running_jobs, sls_renderer
+from metalk8s_expand.platform.salt import pillar as compilation
 from metalk8s_expand.runs.locking import holder, lock
 from metalk8s_expand.runs.reports import storage
 from tests.fakes import salt_loaders
@@ -101,7 +100,7 @@ def connect_for_search():
             salt_loaders.fake_machine(),
             salt_loaders.cache_module_searches(),
             mock.patch.object(storage, "save_html_report", lambda *arguments: "report.html"),
-            mock.patch.object(job_cache, "ensure_space", lambda opts: None),
+            mock.patch.object(capacity, "ensure_space", lambda opts: None),
             mock.patch.object(saltenv_inspector, "ChildCall", lambda *_, **__: _NO_INSPECTION),
             mock.patch.object(inspection, "_inspect_roles", _remember(inspection._inspect_roles)),
             mock.patch.object(ipaddress, "ip_address", cache(ipaddress.ip_address)),
@@ -151,7 +150,7 @@ def _list_shortcuts():
         yield trials, name, lambda *arguments: None
     yield inspection, "open_renderer", _open_caching_renderer
     yield sources, "DEFAULT_BOOTSTRAP_FILE", "/nonexistent/bootstrap.yaml"
-    yield responses, "canonicalize_url", cache(responses.canonicalize_url)
+    yield client, "canonicalize_url", cache(client.canonicalize_url)
     yield client, "ThreadPoolExecutor", lambda max_workers: nullcontext(SimpleNamespace(map=map))
     yield os, "fsync", lambda descriptor: None
     yield capacity, "find_deployment_limit", lambda opts, wanted: None

@@ -10,7 +10,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from metalk8s_expand.cluster.nodes import roles
-from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
+from metalk8s_expand.platform.kubernetes.objects import format_micro_time
 from tests.fakes.kube import PODS
 from tests.fakes.kubelets import NAMESPACE
 from tests.simulation.workloads import Incident

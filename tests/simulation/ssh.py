@@ -9,8 +9,8 @@ from metalk8s_expand.cluster.hosts.minion_key import PENDING, PUBLIC_KEY_PATH, R
 from metalk8s_expand.operations.preflight.checks.facts import FACTS_SCHEMA
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.remote import clear_etcd, host_facts, reset_host
+from metalk8s_expand.platform.ssh.client import Scan
 from metalk8s_expand.platform.ssh.host_keys import HostKey
-from metalk8s_expand.platform.ssh.key_scan import Scan
 from metalk8s_expand.platform.ssh.process import ProcessResult
 from tests.fakes.scripts import build_script_result
 from tests.simulation.machines import API_SERVER, ETCD, MINION, build_host_key

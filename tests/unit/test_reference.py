@@ -12,12 +12,12 @@ import yaml
 from docs import generate
 from docs.generator import errors, json_output
 from docs.generator.reference import PAGE
-from metalk8s_expand.cluster.config.check_names import CHECK_NAMES
+from metalk8s_expand.cluster.config.preflight import CHECK_NAMES
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.nodes.roles import PROFILES
 from metalk8s_expand.operations.preflight.trials import DNF_TIMEOUT_S
-from metalk8s_expand.platform.kubernetes.kubeconfig import find_kubeconfig
+from metalk8s_expand.platform.kubernetes.client import find_kubeconfig
 from metalk8s_expand.platform.salt import cache, capacity
 
 pytestmark = pytest.mark.heavy

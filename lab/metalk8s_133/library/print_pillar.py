@@ -11,7 +11,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parent / "_utils"))
 
 from metalk8s_expand.deployments.standalone import node_pillar, pillar_hosts
-from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.kubernetes.objects import get_name
 
 CLUSTER = Path("/etc/metalk8s/cluster.json")
 

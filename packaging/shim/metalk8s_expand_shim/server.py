@@ -11,7 +11,7 @@ from typing import Any, Dict, List, Mapping, Optional, Tuple
 import salt.version
 
 from metalk8s_expand.platform.salt_calls import dispatch
-from metalk8s_expand.platform.salt_calls.terminal_logs import logs_to_terminal
+from metalk8s_expand.platform.salt_calls.terminal import logs_to_terminal
 from metalk8s_expand_shim import wire
 from metalk8s_expand_shim.cancellation import Cancelled, cancel_on_hangup
 

@@ -24,9 +24,8 @@ from metalk8s_expand.platform.errors import (
 )
 from metalk8s_expand.platform.kubernetes import api
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.salt import cache, minions
+from metalk8s_expand.platform.salt import cache, minions, orchestration_result
 from metalk8s_expand.platform.salt.keys import Keys
-from metalk8s_expand.platform.salt.states import orchestration_result
 from metalk8s_expand.platform.sanitize import escape_control_chars, escape_lines, sanitize_json
 from metalk8s_expand.platform.ssh import host_keys
 from metalk8s_expand.runs.journal import record as journal_record

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from metalk8s_expand.cluster.nodes.pod_routes import Peer
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
+from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE
 
 log = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN, MERGE_PATCH
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.metadata import (
+from metalk8s_expand.platform.kubernetes.objects import (
     SYSTEM_NAMESPACE,
     format_micro_time,
     get_name,

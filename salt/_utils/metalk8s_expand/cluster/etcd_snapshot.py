@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.etcd.snapshots import backup
-from metalk8s_expand.cluster.etcd.snapshots.backup import SnapshotProgress, SnapshotReport
+from metalk8s_expand.cluster.etcd import snapshots
+from metalk8s_expand.cluster.etcd.snapshots import SnapshotProgress, SnapshotReport
 from metalk8s_expand.platform.clock import Clock
 
 
@@ -14,10 +14,10 @@ def take_etcd_snapshot(
     settings: Settings,
     run_id: str,
     clock: Clock,
-    progress: SnapshotProgress = backup.ignore_progress,
+    progress: SnapshotProgress = snapshots.ignore_progress,
 ) -> SnapshotReport | None:
     """Return None if snapshots are disabled, or no etcd Node has reported an address."""
     etcd = cluster.connect_etcd() if settings.etcd_snapshot.enabled else None
     if etcd is None:
         return None
-    return backup.take_snapshot(etcd, settings.etcd_snapshot, run_id, clock, progress)
+    return snapshots.take_snapshot(etcd, settings.etcd_snapshot, run_id, clock, progress)

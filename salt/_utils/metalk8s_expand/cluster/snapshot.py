@@ -9,8 +9,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.kubernetes.metadata import get_name
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_name
 
 
 @dataclass(frozen=True)

@@ -40,8 +40,8 @@ from metalk8s_expand.platform.errors import (
     InvalidField,
     SettingsError,
 )
-from metalk8s_expand.platform.salt_calls.streams import discard_unread_output
-from metalk8s_expand.platform.salt_calls.terminal_logs import (
+from metalk8s_expand.platform.salt_calls.terminal import (
+    discard_unread_output,
     hide_logs_from_terminal,
     hide_routine_logs,
     is_salt_run,

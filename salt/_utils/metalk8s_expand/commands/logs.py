@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from metalk8s_expand.cluster.config import arguments
-from metalk8s_expand.cluster.config.selection import parse_node_name
+from metalk8s_expand.cluster.config.arguments import parse_node_name
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE, Settings
 from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.hosts.undeclared_nodes import load_manifest
@@ -28,12 +28,12 @@ from metalk8s_expand.platform.errors import (
     UnreachableError,
 )
 from metalk8s_expand.platform.hints import Hint
-from metalk8s_expand.platform.parsing.suggestions import suggest
+from metalk8s_expand.platform.parsing.reader import suggest
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.remote import read_logs
+from metalk8s_expand.platform.salt import orchestration_result
 from metalk8s_expand.platform.salt.minions import Minions
-from metalk8s_expand.platform.salt.states import orchestration_result
-from metalk8s_expand.platform.ssh.scripts import build_ssh_hint
+from metalk8s_expand.platform.ssh.client import build_ssh_hint
 from metalk8s_expand.platform.ssh.target import Target
 
 if TYPE_CHECKING:

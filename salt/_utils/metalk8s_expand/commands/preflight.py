@@ -13,11 +13,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from typing import Any, Literal, TypeVar
 
-from metalk8s_expand.cluster.config.arguments import Names
-from metalk8s_expand.cluster.config.selection import is_glob
+from metalk8s_expand.cluster.config.arguments import Names, is_glob
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.config.sources import describe_empty_declaration
-from metalk8s_expand.cluster.hosts import roster, undeclared_nodes, unverified_hosts, vouched_keys
+from metalk8s_expand.cluster.hosts import roster, undeclared_nodes, unverified_hosts
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.commands.context import CommandContext, Result
@@ -36,7 +35,7 @@ from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.problems import serialize_details, serialize_texts, to_problem
 from metalk8s_expand.platform.remote.redact_logs import redact
 from metalk8s_expand.platform.sanitize import escape_jinja
-from metalk8s_expand.platform.ssh import key_scan
+from metalk8s_expand.platform.ssh import client
 from metalk8s_expand.platform.ssh.host_keys import HostKey
 from metalk8s_expand.platform.ssh.process import run_on_all
 from metalk8s_expand.platform.ssh.target import Target
@@ -70,7 +69,7 @@ def check_ssh(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
         for name, result in results.items()
         if isinstance(result, ExpandError)
     }
-    if vouched := vouched_keys.learn(ctx.cluster, settings, failures):
+    if vouched := unverified_hosts.learn(ctx.cluster, settings, failures):
         results |= log_in(settings.select_nodes(vouched))
     reached, unreachable = _split_results(results)
     data = {
@@ -144,7 +143,7 @@ def _select_verified(
         return bool(known) and known.isdisjoint(key["key"] for key in hosts[name]["keys"])
 
     presented = {name: HostKey(*host["keys"][0]["key"].split()) for name, host in hosts.items()}
-    confirmed = vouched_keys.confirm(ctx.cluster, presented)
+    confirmed = unverified_hosts.confirm(ctx.cluster, presented)
     return {name for name in confirmed if not is_contradicted(name)}
 
 
@@ -179,7 +178,7 @@ def _scan_host(
     ctx: CommandContext, node: NodeSpec, pillar_entry: Mapping[str, Any], timeout: float
 ) -> ScannedHostData:
     """Fetch the SSH host keys of one node's host. Raise UnreachableError if it presents none."""
-    target = vouched_keys.build_scan_target(node, roster.read_ssh_options(ctx.opts))
+    target = unverified_hosts.build_scan_target(node, roster.read_ssh_options(ctx.opts))
     scan = ctx.cluster.ssh().scan_keys(target, timeout)
     keys = scan.keys
     if not keys:
@@ -199,7 +198,7 @@ def _scan_host(
     }
 
 
-def _build_scan_error(target: Target, scan: key_scan.Scan) -> UnreachableError:
+def _build_scan_error(target: Target, scan: client.Scan) -> UnreachableError:
     route = f" through {scan.proxy}" if scan.proxy else ""
     message = f"no SSH server offers a host key at {scan.host} port {scan.port}{route}"
     failure = scan.failure

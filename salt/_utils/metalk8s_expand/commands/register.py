@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from metalk8s_expand.cluster.config import arguments, selection
+from metalk8s_expand.cluster.config import arguments
 from metalk8s_expand.cluster.config import settings as config_settings
 from metalk8s_expand.cluster.config.arguments import Names
 from metalk8s_expand.cluster.hosts import prepared_hosts
@@ -30,7 +30,7 @@ from metalk8s_expand.platform.errors import ConflictError, raise_if_error
 from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.problems import label_with_node
 from metalk8s_expand.platform.salt.master import get_pillar_id
-from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY, read_declared_pillar
+from metalk8s_expand.platform.salt.pillar import PILLAR_KEY, read_declared_pillar
 from metalk8s_expand.platform.sanitize import escape_control_chars, escape_jinja
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.plans import build_rejection
@@ -93,7 +93,7 @@ def register(
 
 def declare(ctx: CommandContext, nodes: Names = None) -> Result | str:
     """Generate pillar data that declares the existing Nodes as they are."""
-    selected = selection.parse_selection(nodes)
+    selected = arguments.parse_selection(nodes)
     requested_names = selected.nodes or ()
     observation = node_registration.observe(ctx.cluster.kube, with_managers=True)
     names = select_names(selected, observation.nodes)

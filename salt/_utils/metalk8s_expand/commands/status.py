@@ -11,13 +11,13 @@ from typing import NamedTuple
 from metalk8s_expand import supported
 from metalk8s_expand.cluster.certificates.collection import summarize_expiry
 from metalk8s_expand.cluster.config import arguments
-from metalk8s_expand.cluster.config.cluster_defaults import (
+from metalk8s_expand.cluster.config.cluster_values import VERSION, ClusterConfiguration
+from metalk8s_expand.cluster.config.settings import (
+    Settings,
     fill_defaults,
     find_contradictions,
     list_declared_values,
 )
-from metalk8s_expand.cluster.config.cluster_values import VERSION, ClusterConfiguration
-from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.config.sources import (
     build_missing_declaration_error,
     read_cluster_configuration,
@@ -49,9 +49,8 @@ from metalk8s_expand.operations.status.schema import (
 from metalk8s_expand.platform.console.launcher_form import adapt_text
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.hints import Hint, Text
-from metalk8s_expand.platform.kubernetes.kubeconfig import find_kubeconfig
-from metalk8s_expand.platform.kubernetes.metadata import get_labels
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.client import find_kubeconfig
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels
 from metalk8s_expand.platform.problems import (
     Problem,
     serialize_details,
@@ -59,7 +58,7 @@ from metalk8s_expand.platform.problems import (
     to_problem,
 )
 from metalk8s_expand.platform.salt.master import find_ignored_options
-from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY, read_master_pillar
+from metalk8s_expand.platform.salt.pillar import PILLAR_KEY, read_master_pillar
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION
 from metalk8s_expand.runs import unfinished_removals
 from metalk8s_expand.runs.journal.reader import (

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from metalk8s_expand.cluster import etcd_snapshot
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.etcd.snapshots.backup import SnapshotReport
+from metalk8s_expand.cluster.etcd.snapshots import SnapshotReport
 from metalk8s_expand.cluster.workloads.dns import DnsGuard
 from metalk8s_expand.cluster.workloads.recovery import WorkloadWatch
 from metalk8s_expand.platform import tracebacks

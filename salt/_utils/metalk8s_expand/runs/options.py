@@ -17,8 +17,12 @@ from functools import partial
 from itertools import chain
 from typing import Any, TypeVar
 
-from metalk8s_expand.cluster.config.arguments import parse_all, parse_seconds, validate_flags
-from metalk8s_expand.cluster.config.selection import split_names
+from metalk8s_expand.cluster.config.arguments import (
+    parse_all,
+    parse_seconds,
+    split_names,
+    validate_flags,
+)
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
 from metalk8s_expand.platform.problems import to_problem

@@ -26,7 +26,7 @@ from metalk8s_expand.platform.clock import (
 from metalk8s_expand.platform.errors import LockedError
 from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.kubernetes.objects import get_name
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import running_jobs
 from metalk8s_expand.platform.sanitize import sanitize

@@ -12,8 +12,7 @@ from dataclasses import dataclass
 from metalk8s_expand.cluster.nodes import cordon, health, manifest, termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.hints import Command, Hint, Text, build_command
-from metalk8s_expand.platform.kubernetes.metadata import get_uid
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_uid
 from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.runs.journal.record import DepartedHost, JournalRecord, RemovalIntent
 from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH, compute_digest

@@ -13,15 +13,15 @@ import certifi
 import mock
 import pytest
 
+from metalk8s_expand.cluster.etcd import snapshots
 from metalk8s_expand.cluster.etcd.client import Credentials, Etcd
-from metalk8s_expand.cluster.etcd.snapshots import gateway_download
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes import retries
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.readiness import find_api_server_problems
 from metalk8s_expand.platform.remote import host_facts, read_certificates
-from metalk8s_expand.platform.ssh.command import run
+from metalk8s_expand.platform.ssh.client import run
 from metalk8s_expand.platform.ssh.target import Target
 
 # TEST-NET-1 (RFC 5737) and loopback: nothing is there, and a proxy would be asked for both.
@@ -96,7 +96,7 @@ def ask_etcd(base: Path, port: int) -> None:
 
 def ask_snapshot(base: Path, port: int) -> None:
     url = f"https://{CLOSED}:{port}"
-    list(gateway_download.download(OpenEtcd([url]), url, 1.0, Clock()))
+    list(snapshots.download(OpenEtcd([url]), url, 1.0, Clock()))
 
 
 def ask_ssh(base: Path, port: int) -> None:

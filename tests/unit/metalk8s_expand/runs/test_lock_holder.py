@@ -10,7 +10,7 @@ import mock
 import pytest
 
 from metalk8s_expand.platform.kubernetes.client import LeaseClient
-from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
+from metalk8s_expand.platform.kubernetes.objects import format_micro_time
 from metalk8s_expand.runs.locking.holder import (
     choose_run_id,
     describe_this_process,

@@ -10,7 +10,7 @@ import pytest
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.platform.child_process import ChildCall
 from metalk8s_expand.platform.clock import NEXT_TURN, Pending, TickingClock, Wait, poll
-from metalk8s_expand.platform.salt.states.orchestrations import Orchestrations
+from metalk8s_expand.platform.salt.orchestrations import Orchestrations
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.scheduler import run_tasks
@@ -63,7 +63,7 @@ def test_long_pause_holds_up_neither_the_lock_nor_the_journal_nor_other_nodes(cl
     [lambda opts: Orchestrations(opts).start("1", "sls", "base", {}), lambda opts: ChildCall(int)],
     ids=["orchestration", "child process"],
 )
-@mock.patch("metalk8s_expand.platform.salt.states.orchestrations.RunnerJob", None)
+@mock.patch("metalk8s_expand.platform.salt.orchestrations.RunnerJob", None)
 def test_fork_is_rejected_while_the_lock_is_kept_alive(cluster, clock, fork):
     run = RunContext(cluster.context, clock, None, FakeLock(clock), None, str, None)
     with run.keep_alive():

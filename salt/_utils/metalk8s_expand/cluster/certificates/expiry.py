@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, TypedDict
 
-from metalk8s_expand.cluster.certificates import files, signing_policies
+from metalk8s_expand.cluster.certificates import signing_policies
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.hints import Command, Hint, Text
@@ -26,25 +26,25 @@ KUBECONFIG = "kubeconfig"
 
 _CA_PURPOSES = {
     *signing_policies.AUTHORITIES,
-    *files.METALK8S_AUTHORITIES,
-    *map(files.get_authority_purpose, files.KUBECONFIGS),
+    *signing_policies.METALK8S_AUTHORITIES,
+    *map(signing_policies.get_authority_purpose, signing_policies.KUBECONFIGS),
 }
-_KUBECONFIG_PURPOSES = {KUBECONFIG, *files.KUBECONFIGS}
+_KUBECONFIG_PURPOSES = {KUBECONFIG, *signing_policies.KUBECONFIGS}
 # Only these are evaluated. The PKI directory may also contain old copies, and certificates that
 # belong to other programs.
 _KNOWN_PURPOSES = {
     signing_policies.SALT_API,
     *signing_policies.PATHS,
-    *files.METALK8S_CERTIFICATES,
+    *signing_policies.METALK8S_CERTIFICATES,
     *_CA_PURPOSES,
     *_KUBECONFIG_PURPOSES,
 }
 # MetalK8s uses and renews the certificates of its add-ons only on the bootstrap node. Its guide to
 # virtual IPs leaves copies on all nodes.
-_NODE_PURPOSES = _KNOWN_PURPOSES.difference(files.METALK8S_CERTIFICATES)
+_NODE_PURPOSES = _KNOWN_PURPOSES.difference(signing_policies.METALK8S_CERTIFICATES)
 _SALT_MASTER_PURPOSES = (signing_policies.SALT_API, "master-kubeconfig.conf")
 # Every deployed node has one of these: the first without MetalK8s, the second with it.
-_KUBELET_CLIENT_PURPOSES = ("kubelet-client", files.KUBELET_KUBECONFIG)
+_KUBELET_CLIENT_PURPOSES = ("kubelet-client", signing_policies.KUBELET_KUBECONFIG)
 
 DAY_S = 86_400
 MAX_THRESHOLD_DAYS = 3_650
@@ -301,7 +301,7 @@ def _drop_duplicate_master(certificates_by_node: CertificatesByNode) -> Certific
     is_reported = serial is not None and any(
         certificates.get(purpose, {}).get("serial") == serial
         for _, certificates in _select_responses(certificates_by_node)
-        for purpose in files.KUBECONFIGS
+        for purpose in signing_policies.KUBECONFIGS
     )
     if not is_reported:
         return certificates_by_node

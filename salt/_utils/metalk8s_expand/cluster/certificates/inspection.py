@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TypedDict
 
-from metalk8s_expand.cluster.certificates import files, signing_policies, x509
+from metalk8s_expand.cluster.certificates import signing_policies, x509
 from metalk8s_expand.cluster.certificates.expiry import (
     KUBECONFIG,
     MASTER,
@@ -59,14 +59,18 @@ def build_locations(
     }
     purposes.update({str(pki_directory / name): name for name in signing_policies.AUTHORITIES})
     optional = {signing_policies.SALT_API: signing_policies.SALT_API_PATH}
-    for purpose, name in {**files.METALK8S_CERTIFICATES, **files.METALK8S_AUTHORITIES}.items():
+    for purpose, name in {
+        **signing_policies.METALK8S_CERTIFICATES,
+        **signing_policies.METALK8S_AUTHORITIES,
+    }.items():
         optional[purpose] = str(etc_directory / name)
     return Locations(
         directory=directory,
         purposes=purposes,
         optional=optional,
         kubeconfigs={
-            purpose: str(etc_directory / name) for purpose, name in files.KUBECONFIGS.items()
+            purpose: str(etc_directory / name)
+            for purpose, name in signing_policies.KUBECONFIGS.items()
         },
         ports=dict(ports),
     )

@@ -47,6 +47,33 @@ _FORBIDDEN_ARGUMENTS = (
     "tlsfeature",
 )
 
+KUBELET_KUBECONFIG = "kubelet.conf"
+# MetalK8s embeds a client certificate, its key and the CA in each of these, and renews them.
+METALK8S_KUBECONFIGS: Mapping[str, str] = {
+    KUBELET_KUBECONFIG: "kubernetes/kubelet.conf",
+    "admin.conf": "kubernetes/admin.conf",
+    "super-admin.conf": "kubernetes/super-admin.conf",
+    "controller-manager.conf": "kubernetes/controller-manager.conf",
+    "scheduler.conf": "kubernetes/scheduler.conf",
+    "master-kubeconfig.conf": "salt/master-kubeconfig.conf",
+}
+KUBECONFIGS: Mapping[str, str] = {
+    **METALK8S_KUBECONFIGS,
+    "metalk8s-expand.kubeconfig": "salt/metalk8s-expand.kubeconfig",
+}
+METALK8S_CERTIFICATES: Mapping[str, str] = {
+    "salt-master-etcd-client": "kubernetes/pki/etcd/salt-master-etcd-client",
+    "backup-server": "metalk8s/pki/backup-server/server",
+    "dex": "metalk8s/pki/dex/server",
+    "control-plane-ingress": "metalk8s/pki/nginx-ingress/control-plane-server",
+    "workload-plane-ingress": "metalk8s/pki/nginx-ingress/workload-plane-server",
+}
+METALK8S_AUTHORITIES: Mapping[str, str] = {
+    "backup-server-ca": "metalk8s/pki/backup-server/ca",
+    "dex-ca": "metalk8s/pki/dex/ca",
+    "ingress-ca": "metalk8s/pki/nginx-ingress/ca",
+}
+
 
 @dataclass(frozen=True)
 class CertificateTemplate:
@@ -218,3 +245,14 @@ def _list_alternative_names(subject: Subject, purpose: CertificateTemplate) -> l
         names += subject.cluster_names
         addresses += subject.cluster_addresses
     return [f"DNS:{name}" for name in names] + [f"IP:{address}" for address in addresses]
+
+
+# The locations of kubeconfigs, and of the certificates that only MetalK8s nodes have.
+#
+# Each table maps a certificate's purpose to its path relative to ``/etc``. As in
+# ``signing_policies.PATHS``, certificate paths have no file extension.
+
+
+def get_authority_purpose(kubeconfig: str) -> str:
+    """Return the name under which a kubeconfig's CA certificate is reported: ``admin.conf:ca``."""
+    return f"{kubeconfig}:ca"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from metalk8s_expand.cluster.config.check_names import CHECK_NAMES
+from metalk8s_expand.cluster.config.preflight import CHECK_NAMES
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.manifest import (
     EXCLUDE_DISRUPTION_LABEL,
@@ -16,8 +16,7 @@ from metalk8s_expand.cluster.nodes.roles import PROFILES, Profile, Taint
 from metalk8s_expand.cluster.nodes.spec import DEFAULT_KEY_DIRECTORY, KEY_NAME, NodeSpec, SshSpec
 from metalk8s_expand.cluster.nodes.ssh_annotations import ROSTER_KEYS
 from metalk8s_expand.platform.parsing import scalars
-from metalk8s_expand.platform.parsing.reader import Reader
-from metalk8s_expand.platform.parsing.suggestions import suggest
+from metalk8s_expand.platform.parsing.reader import Reader, suggest
 
 # The keys that ``parse_node`` reads.
 NODE_KEYS = ("address", "labels", "preflight", "profile", "roles", "ssh", "taints", "version")

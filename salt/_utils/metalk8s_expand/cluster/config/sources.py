@@ -13,16 +13,19 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.cluster.config import cluster_values, settings
-from metalk8s_expand.cluster.config.cluster_defaults import complete_settings
+from metalk8s_expand.cluster.config.arguments import match_names, split_names
 from metalk8s_expand.cluster.config.cluster_values import ClusterConfiguration, SourcedValue
-from metalk8s_expand.cluster.config.selection import match_names, split_names
-from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE, Settings
+from metalk8s_expand.cluster.config.settings import (
+    INVALID_ARGUMENTS_MESSAGE,
+    Settings,
+    complete_settings,
+)
 from metalk8s_expand.pillar_guard.isolation import is_guard
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
 from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.master import get_pillar_id
-from metalk8s_expand.platform.salt.pillar.compilation import (
+from metalk8s_expand.platform.salt.pillar import (
     PILLAR_KEY,
     RUN_KEY,
     compile_pillar,

@@ -14,16 +14,14 @@ from dataclasses import dataclass, field, replace
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import abandoned_hosts, node_ports
-from metalk8s_expand.cluster.hosts.observation import HostObservation
-from metalk8s_expand.cluster.hosts.verdict import ExpectedHost, judge_host
+from metalk8s_expand.cluster.hosts.verdict import ExpectedHost, HostObservation, judge_host
 from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip, list_internal_ips
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import ConflictError
 from metalk8s_expand.platform.hints import Command, Hint, Text, build_command, join_hints
-from metalk8s_expand.platform.kubernetes.metadata import get_name
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_name
 from metalk8s_expand.platform.parsing import addresses as ip
 from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.platform.salt import keys as salt_keys

@@ -18,8 +18,7 @@ from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.remote.reset_host import LIST_MINION_UNITS, MINION_UNIT_PREFIX
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.salt.keys import Keys
-from metalk8s_expand.platform.salt.minions import PING, Minions
-from metalk8s_expand.platform.salt.repeated_job import RepeatedJob
+from metalk8s_expand.platform.salt.minions import PING, Minions, RepeatedJob
 from metalk8s_expand.platform.ssh.target import Target
 
 if TYPE_CHECKING:

@@ -17,8 +17,7 @@ from metalk8s_expand.cluster.nodes.health import is_deployed
 from metalk8s_expand.cluster.nodes.preparation import Preparation
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.errors import DeployError
-from metalk8s_expand.platform.kubernetes.metadata import get_name
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_name
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 

@@ -19,8 +19,12 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import manifest, roles, ssh_annotations
 from metalk8s_expand.cluster.nodes.manifest import infer_spec
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_labels, get_name
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import (
+    NodeObject,
+    get_annotations,
+    get_labels,
+    get_name,
+)
 from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.salt import cache
 

@@ -13,8 +13,7 @@ from dataclasses import dataclass
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.hints import Hint, Text, build_command, chain_commands
-from metalk8s_expand.platform.kubernetes.metadata import get_name
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_name
 
 
 @dataclass(frozen=True)

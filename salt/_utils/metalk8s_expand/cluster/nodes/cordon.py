@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from metalk8s_expand.platform.kubernetes.metadata import (
+from metalk8s_expand.platform.kubernetes.objects import (
     FIELD_MANAGER,
+    NodeObject,
     get_annotations,
     get_metadata,
     is_cordon_manager,
 )
-from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.sanitize import sanitize
 
 # Marks a Node that this project has cordoned.

@@ -11,8 +11,13 @@ from typing import NamedTuple
 
 from metalk8s_expand.cluster.nodes.cordon import CORDON_TAINT
 from metalk8s_expand.cluster.nodes.termination import is_terminating
-from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_labels, get_metadata
-from metalk8s_expand.platform.kubernetes.types import OwnerReference, PodObject
+from metalk8s_expand.platform.kubernetes.objects import (
+    OwnerReference,
+    PodObject,
+    get_annotations,
+    get_labels,
+    get_metadata,
+)
 from metalk8s_expand.platform.sanitize import sanitize
 
 # A killed Pod test leaves its Pods in this namespace. They hold no data, so a drain may evict them.

@@ -22,15 +22,17 @@ from metalk8s_expand.cluster.nodes.roles import ETCD, MASTER
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.nodes.termination import is_terminating
 from metalk8s_expand.platform.hints import Command, Hint, Text, build_command
-from metalk8s_expand.platform.kubernetes.metadata import (
+from metalk8s_expand.platform.kubernetes.objects import (
     SYSTEM_NAMESPACE,
+    Condition,
     JsonMapping,
+    NodeObject,
+    PodObject,
     get_labels,
     get_metadata,
     get_name,
     get_taints,
 )
-from metalk8s_expand.platform.kubernetes.types import Condition, NodeObject, PodObject
 from metalk8s_expand.platform.parsing.addresses import canonicalize
 from metalk8s_expand.platform.parsing.schema import get_nested_string
 from metalk8s_expand.platform.problems import Problem, describe_node, to_problem

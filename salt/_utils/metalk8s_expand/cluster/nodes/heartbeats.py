@@ -18,7 +18,7 @@ from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import DeadlineError
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube, drop_managed_fields, explain_forbidden
-from metalk8s_expand.platform.kubernetes.metadata import get_name, parse_timestamp
+from metalk8s_expand.platform.kubernetes.objects import get_name, parse_timestamp
 from metalk8s_expand.platform.problems import Problem
 
 log = logging.getLogger(__name__)

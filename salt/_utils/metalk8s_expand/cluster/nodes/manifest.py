@@ -24,13 +24,14 @@ from metalk8s_expand.cluster.nodes.cordon import CORDON_ANNOTATION, has_our_cord
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip, list_internal_ips
 from metalk8s_expand.cluster.nodes.roles import Taint
 from metalk8s_expand.cluster.nodes.spec import DEFAULT_KEY_DIRECTORY, NodeSpec
-from metalk8s_expand.platform.kubernetes.metadata import (
+from metalk8s_expand.platform.kubernetes.objects import (
+    NodeObject,
+    TaintData,
     get_annotations,
     get_labels,
     get_taints,
     get_uid,
 )
-from metalk8s_expand.platform.kubernetes.types import NodeObject, TaintData
 from metalk8s_expand.platform.sanitize import sanitize
 
 VERSION_LABEL = "metalk8s.scality.com/version"

@@ -9,8 +9,7 @@ from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.hints import Hint, Text, build_command
-from metalk8s_expand.platform.kubernetes.metadata import get_name
-from metalk8s_expand.platform.kubernetes.types import ContainerStatus, PodObject
+from metalk8s_expand.platform.kubernetes.objects import ContainerStatus, PodObject, get_name
 from metalk8s_expand.platform.problems import Problem, to_problem
 
 # The exit code of a Go program that panics. etcd exits with 1 if its configuration is invalid.

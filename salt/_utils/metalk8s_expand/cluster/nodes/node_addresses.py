@@ -7,8 +7,7 @@ from collections.abc import Iterable, Mapping
 
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_name
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_annotations, get_name
 from metalk8s_expand.platform.parsing.addresses import canonicalize
 from metalk8s_expand.platform.sanitize import sanitize
 

@@ -13,8 +13,7 @@ from dataclasses import dataclass
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.cordon import awaits_pod_test
 from metalk8s_expand.cluster.nodes.node_addresses import get_pod_cidr, list_calico_addresses
-from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_name
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_annotations, get_name
 from metalk8s_expand.platform.parsing.addresses import canonicalize, is_in_network
 from metalk8s_expand.platform.sanitize import sanitize
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from metalk8s_expand.platform.kubernetes.types import ContainerStatus, PodObject
+from metalk8s_expand.platform.kubernetes.objects import ContainerStatus, PodObject
 from metalk8s_expand.platform.sanitize import sanitize
 
 MAX_REASON_LENGTH = 500

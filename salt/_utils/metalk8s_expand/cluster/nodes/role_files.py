@@ -11,7 +11,7 @@ from metalk8s_expand.cluster.nodes.health import list_static_pod_manifests
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
+from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.remote.clear_etcd import DATA_DIRECTORY, STOP_TIMEOUT_S
 from metalk8s_expand.platform.salt.minions import Minions

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
-from metalk8s_expand.platform.kubernetes.metadata import get_labels
-from metalk8s_expand.platform.kubernetes.types import NodeObject, TaintData
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, TaintData, get_labels
 
 LABEL_PREFIX = "node-role.kubernetes.io/"
 BOOTSTRAP = "bootstrap"

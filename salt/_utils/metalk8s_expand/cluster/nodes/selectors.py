@@ -5,8 +5,7 @@ from __future__ import annotations
 import operator
 from collections.abc import Iterable, Mapping
 
-from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name, get_taints
-from metalk8s_expand.platform.kubernetes.types import (
+from metalk8s_expand.platform.kubernetes.objects import (
     LabelSelector,
     NodeObject,
     NodeSelectorRequirement,
@@ -14,6 +13,9 @@ from metalk8s_expand.platform.kubernetes.types import (
     PodSpec,
     TaintData,
     Toleration,
+    get_labels,
+    get_name,
+    get_taints,
 )
 
 COMPARISONS = {"Gt": operator.gt, "Lt": operator.lt}

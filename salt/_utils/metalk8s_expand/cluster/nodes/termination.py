@@ -13,8 +13,12 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import ConflictError, ExpandError
 from metalk8s_expand.platform.hints import Command, Hint, build_command
-from metalk8s_expand.platform.kubernetes.metadata import get_metadata, get_name
-from metalk8s_expand.platform.kubernetes.types import ApiObject, NodeObject
+from metalk8s_expand.platform.kubernetes.objects import (
+    ApiObject,
+    NodeObject,
+    get_metadata,
+    get_name,
+)
 from metalk8s_expand.platform.problems import Problem, describe_node
 from metalk8s_expand.platform.sanitize import sanitize
 

@@ -14,8 +14,7 @@ from metalk8s_expand.cluster.nodes.termination import CLEAR_FINALIZERS, is_termi
 from metalk8s_expand.cluster.workloads.replicas import explain_pod
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.hints import Command, Hint, Text, serialize_commands
-from metalk8s_expand.platform.kubernetes.metadata import get_labels, parse_timestamp
-from metalk8s_expand.platform.kubernetes.types import PodObject
+from metalk8s_expand.platform.kubernetes.objects import PodObject, get_labels, parse_timestamp
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 

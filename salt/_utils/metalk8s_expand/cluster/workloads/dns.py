@@ -9,8 +9,12 @@ from metalk8s_expand.cluster.workloads import owners
 from metalk8s_expand.cluster.workloads.recovery_rules import Baseline, explain_shortage, is_short
 from metalk8s_expand.cluster.workloads.replicas import is_up
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_metadata
-from metalk8s_expand.platform.kubernetes.types import PodObject
+from metalk8s_expand.platform.kubernetes.objects import (
+    SYSTEM_NAMESPACE,
+    PodObject,
+    get_labels,
+    get_metadata,
+)
 
 LABEL, APP = "k8s-app", "kube-dns"
 

@@ -14,7 +14,7 @@ from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod, Cause
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.types import PodObject
+from metalk8s_expand.platform.kubernetes.objects import PodObject
 
 log = logging.getLogger(__name__)
 

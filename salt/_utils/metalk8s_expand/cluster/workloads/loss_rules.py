@@ -15,8 +15,14 @@ from metalk8s_expand.cluster.workloads.losses import (
     format_scope,
 )
 from metalk8s_expand.cluster.workloads.volumes import PinnedVolume
-from metalk8s_expand.platform.kubernetes.metadata import JsonMapping, get_annotations, get_name
-from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject, PodVolume
+from metalk8s_expand.platform.kubernetes.objects import (
+    JsonMapping,
+    NodeObject,
+    PodObject,
+    PodVolume,
+    get_annotations,
+    get_name,
+)
 from metalk8s_expand.platform.sanitize import sanitize
 
 # The exemptions are those of the Cluster Autoscaler.

@@ -13,8 +13,7 @@ from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube, read_if_allowed
-from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_metadata
-from metalk8s_expand.platform.kubernetes.types import PodObject
+from metalk8s_expand.platform.kubernetes.objects import PodObject, get_labels, get_metadata
 
 log = logging.getLogger(__name__)
 

@@ -13,9 +13,16 @@ from typing import Literal, NamedTuple, TypedDict
 from metalk8s_expand.cluster.nodes import drain_rules, health, selectors
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned
 from metalk8s_expand.cluster.nodes.termination import is_terminating
-from metalk8s_expand.platform.kubernetes import quantities
-from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_metadata, get_name
-from metalk8s_expand.platform.kubernetes.types import Container, NodeObject, PodObject, PodSpec
+from metalk8s_expand.platform.kubernetes import objects
+from metalk8s_expand.platform.kubernetes.objects import (
+    Container,
+    NodeObject,
+    PodObject,
+    PodSpec,
+    get_labels,
+    get_metadata,
+    get_name,
+)
 
 # The Pods of only this many Nodes are read for each departing node, so that the cost does not grow
 # with the cluster. Any further Node is assumed to be empty.
@@ -141,7 +148,7 @@ class _NodeLoad:
 
     def __init__(self, node: NodeObject, pods: Iterable[PodObject]) -> None:
         self._node = node
-        self._free = quantities.parse_resources((node.get("status") or {}).get("allocatable"))
+        self._free = objects.parse_resources((node.get("status") or {}).get("allocatable"))
         self._is_capacity_known = bool(self._free)
         self._pods: list[PodObject] = []
         for pod in pods:
@@ -215,10 +222,8 @@ def sum_resources(pod: PodObject, kind: _Kind = "requests") -> Counter[str]:
             running += _read_resources(container, kind)
     for container in spec.get("containers") or ():
         running += _read_resources(container, kind)
-    return (running | peak) + quantities.parse_resources(
-        {**(spec.get("overhead") or {}), "pods": "1"}
-    )
+    return (running | peak) + objects.parse_resources({**(spec.get("overhead") or {}), "pods": "1"})
 
 
 def _read_resources(owner: Container | PodSpec, kind: _Kind) -> Counter[str]:
-    return quantities.parse_resources((owner.get("resources") or {}).get(kind))
+    return objects.parse_resources((owner.get("resources") or {}).get(kind))

@@ -39,11 +39,15 @@ from metalk8s_expand.cluster.workloads.volumes import (
 )
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.hints import join_hints
-from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.dry_run import find_rejection
-from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_labels, get_name
-from metalk8s_expand.platform.kubernetes.quantities import parse_resources
-from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
+from metalk8s_expand.platform.kubernetes.client import Kube, find_rejection
+from metalk8s_expand.platform.kubernetes.objects import (
+    NodeObject,
+    PodObject,
+    get_annotations,
+    get_labels,
+    get_name,
+    parse_resources,
+)
 
 PERSISTENT_VOLUMES = "/api/v1/persistentvolumes"
 

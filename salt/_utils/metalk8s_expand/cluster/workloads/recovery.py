@@ -18,10 +18,8 @@ from metalk8s_expand.cluster.workloads.replicas import is_up
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import JsonObject
-from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.events import read_latest_events, read_time
-from metalk8s_expand.platform.kubernetes.metadata import parse_timestamp
-from metalk8s_expand.platform.kubernetes.types import PodObject
+from metalk8s_expand.platform.kubernetes.client import Kube, read_latest_events, read_time
+from metalk8s_expand.platform.kubernetes.objects import PodObject, parse_timestamp
 
 # The API server cuts a ``generateName`` to this length, before it appends five characters.
 MAX_PREFIX_LENGTH = 58

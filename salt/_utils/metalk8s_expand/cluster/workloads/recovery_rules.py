@@ -25,8 +25,12 @@ from metalk8s_expand.cluster.workloads.losses import (
     format_scope,
 )
 from metalk8s_expand.cluster.workloads.replicas import explain_pod, is_up, quote
-from metalk8s_expand.platform.kubernetes.metadata import JsonMapping, get_annotations
-from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
+from metalk8s_expand.platform.kubernetes.objects import (
+    JsonMapping,
+    NodeObject,
+    PodObject,
+    get_annotations,
+)
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.sanitize import sanitize
 

@@ -13,7 +13,7 @@ from metalk8s_expand.cluster.nodes.pod_status import (
     list_containers,
 )
 from metalk8s_expand.cluster.nodes.termination import is_terminating
-from metalk8s_expand.platform.kubernetes.types import Condition, PodObject
+from metalk8s_expand.platform.kubernetes.objects import Condition, PodObject
 from metalk8s_expand.platform.sanitize import sanitize
 
 # These events quote the output of a program, which may contain a secret.

@@ -8,12 +8,12 @@ from typing import TypedDict
 
 from metalk8s_expand.cluster.nodes.selectors import matches_any_term
 from metalk8s_expand.cluster.nodes.termination import is_terminating
-from metalk8s_expand.platform.kubernetes.metadata import get_name
-from metalk8s_expand.platform.kubernetes.types import (
+from metalk8s_expand.platform.kubernetes.objects import (
     ApiObject,
     NodeObject,
     NodeSelector,
     NodeSelectorTerm,
+    get_name,
 )
 
 

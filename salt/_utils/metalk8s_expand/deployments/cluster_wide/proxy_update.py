@@ -19,8 +19,7 @@ from metalk8s_expand.deployments.metalk8s.proxies import Proxies
 from metalk8s_expand.deployments.resolver import DEPLOYMENTS
 from metalk8s_expand.deployments.standalone import proxies as standalone_proxies
 from metalk8s_expand.platform.console.names import format_first_names
-from metalk8s_expand.platform.kubernetes.metadata import get_name
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_name
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.runs.operation import Operation
 

@@ -17,10 +17,10 @@ from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.hints import Hint, join_hints
 from metalk8s_expand.platform.kubernetes.api import MAX_CONNECTIONS
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject
 from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.problems import Problem
-from metalk8s_expand.platform.salt.states import orchestration_result
+from metalk8s_expand.platform.salt import orchestration_result
 
 if TYPE_CHECKING:
     # Minions load this module, and have no use for the machinery of a run.

@@ -13,7 +13,7 @@ from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube, explain_forbidden
-from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.kubernetes.objects import get_name
 from metalk8s_expand.platform.sanitize import sanitize
 
 CONFIG_MAP = "npd-wp-peers"

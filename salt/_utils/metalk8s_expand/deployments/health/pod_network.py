@@ -14,14 +14,16 @@ from dataclasses import dataclass
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.hints import Hint
-from metalk8s_expand.platform.kubernetes.metadata import (
+from metalk8s_expand.platform.kubernetes.objects import (
+    Condition,
+    NodeObject,
+    PodObject,
     get_annotations,
     get_labels,
     get_metadata,
     get_name,
     get_taints,
 )
-from metalk8s_expand.platform.kubernetes.types import Condition, NodeObject, PodObject
 from metalk8s_expand.platform.problems import Problem, describe_node
 from metalk8s_expand.platform.sanitize import sanitize
 

@@ -37,13 +37,18 @@ from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import DeployError, ExpandError, QuorumError
 from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_name
+from metalk8s_expand.platform.kubernetes.objects import (
+    SYSTEM_NAMESPACE,
+    NodeObject,
+    PodObject,
+    get_labels,
+    get_name,
+)
 from metalk8s_expand.platform.kubernetes.readiness import (
     find_api_problems,
     find_api_server_problems,
     find_unreachable_kubelets,
 )
-from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
 from metalk8s_expand.platform.problems import Problem, describe_node, to_problem
 from metalk8s_expand.runs.journal.reader import read_removals
 

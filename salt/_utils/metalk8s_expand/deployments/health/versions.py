@@ -15,8 +15,7 @@ from metalk8s_expand.cluster.nodes import cordon, health, manifest
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.hints import Command, Hint
-from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_labels
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_annotations, get_labels
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 

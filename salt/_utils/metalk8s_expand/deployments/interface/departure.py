@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from metalk8s_expand.cluster.workloads.losses import Loss
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject
 from metalk8s_expand.platform.problems import Problem
 
 # The code of the follow-up for a Node whose volumes may be on an earlier host's disks.

@@ -10,7 +10,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.traits import Adjustments, PreparationStates, Traits
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.minions import Minions
 from metalk8s_expand.runs.context import RunContext

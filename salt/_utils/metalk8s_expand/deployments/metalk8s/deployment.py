@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 
 from metalk8s_expand.cluster.certificates.expiry import Renewal
-from metalk8s_expand.cluster.certificates.files import METALK8S_KUBECONFIGS
+from metalk8s_expand.cluster.certificates.signing_policies import METALK8S_KUBECONFIGS
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments import detection
@@ -23,7 +23,7 @@ from metalk8s_expand.deployments.metalk8s.host_profile import (
 )
 from metalk8s_expand.deployments.metalk8s.installer import INSTALLER, read_requirements
 from metalk8s_expand.platform.hints import Command
-from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
+from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE
 from metalk8s_expand.platform.parsing.schema import get_nested_string
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs.operation import Operation

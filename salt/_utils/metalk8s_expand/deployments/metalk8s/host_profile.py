@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.cluster.config.preflight import CheckName
 from metalk8s_expand.deployments.interface.departure import HostFiles
 from metalk8s_expand.deployments.interface.host_profile import (
     DiskUsage,

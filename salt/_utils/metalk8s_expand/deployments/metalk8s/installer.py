@@ -24,8 +24,7 @@ from metalk8s_expand.deployments.metalk8s.adjustments import inspection
 from metalk8s_expand.deployments.metalk8s.releases import IN_PROGRESS_ANNOTATION, NETWORK_MONITOR
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Command
-from metalk8s_expand.platform.kubernetes.metadata import get_annotations
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_annotations
 from metalk8s_expand.platform.parsing.schema import as_mapping, get_nested_string
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.minions import PING, Minions

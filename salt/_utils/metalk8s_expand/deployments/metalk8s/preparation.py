@@ -30,14 +30,14 @@ from metalk8s_expand.deployments.metalk8s.adjustments.state_calls import (
 )
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.salt import generated_sls
 from metalk8s_expand.platform.salt.minions import BATCH_SIZE, PING, find_unresponsive_minions
-from metalk8s_expand.platform.salt.salt_ssh import ROSTER
-from metalk8s_expand.platform.salt.saltenv import PREPARATION, format_saltenv
-from metalk8s_expand.platform.salt.states import generated_sls
-from metalk8s_expand.platform.salt.states.orchestration_result import (
+from metalk8s_expand.platform.salt.orchestration_result import (
     find_minion_failures,
     summarize_return,
 )
+from metalk8s_expand.platform.salt.salt_ssh import ROSTER
+from metalk8s_expand.platform.salt.saltenv import PREPARATION, format_saltenv
 from metalk8s_expand.runs.context import RunContext
 
 INSTALL_STATE_ID = "Install the packages"

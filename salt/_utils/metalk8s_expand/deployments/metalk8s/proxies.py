@@ -32,10 +32,14 @@ from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_labels, get_name
-from metalk8s_expand.platform.kubernetes.ports import API_PORT
+from metalk8s_expand.platform.kubernetes.objects import (
+    API_PORT,
+    NodeObject,
+    get_annotations,
+    get_labels,
+    get_name,
+)
 from metalk8s_expand.platform.kubernetes.readiness import find_api_problems
-from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import join_host_port
 from metalk8s_expand.platform.parsing.schema import Schema, find_schema_error
 from metalk8s_expand.platform.problems import Problem, label_with_node

@@ -17,9 +17,8 @@ from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeadlineError, InvalidField
 from metalk8s_expand.platform.hints import Command, Hint, build_command, join_hints
-from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.conflicts import TimeLimit, retry_on_conflict
-from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
+from metalk8s_expand.platform.kubernetes.client import Kube, TimeLimit, retry_on_conflict
+from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE
 from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
 from metalk8s_expand.platform.remote import nginx_proxy
 from metalk8s_expand.platform.sanitize import quote_error

@@ -30,12 +30,10 @@ from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import ExpandError, LockedError, StoppedError, UnreachableError
 from metalk8s_expand.platform.hints import Command, Hint, join_hints
 from metalk8s_expand.platform.kubernetes.client import Kube, explain_forbidden
-from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
-from metalk8s_expand.platform.kubernetes.types import PodObject
+from metalk8s_expand.platform.kubernetes.objects import PodObject, get_labels, get_name
 from metalk8s_expand.platform.parsing.addresses import canonicalize
 from metalk8s_expand.platform.problems import Problem, to_problem
-from metalk8s_expand.platform.salt import saltenv
-from metalk8s_expand.platform.salt.states import orchestration_result
+from metalk8s_expand.platform.salt import orchestration_result, saltenv
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import Operation

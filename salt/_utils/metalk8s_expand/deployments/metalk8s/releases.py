@@ -6,7 +6,7 @@ name is selected by what a saltenv or a Node has, never by version, so unlisted 
 Some names are elsewhere. ``deploy_node`` is the entry point of every deployment, and is in
 ``platform/salt/saltenv.py``. The states inside it are recognized by the functions that they call,
 not by their IDs: see ``adjustments/rules.py``. The SLS that rewrites the master's kubeconfig is in
-``platform/kubernetes/repairs.py``, which suggests it only if the saltenv has it.
+``platform/kubernetes/diagnosis.py``, which suggests it only if the saltenv has it.
 """
 
 from __future__ import annotations

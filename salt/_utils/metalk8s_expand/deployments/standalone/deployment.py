@@ -23,7 +23,7 @@ from metalk8s_expand.deployments.standalone.installer import INSTALLER
 from metalk8s_expand.deployments.standalone.sls_names import RENEWAL
 from metalk8s_expand.platform.errors import InvalidField, raise_if_error
 from metalk8s_expand.platform.hints import Command
-from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.kubernetes.objects import get_name
 from metalk8s_expand.platform.parsing.schema import get_nested_string
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs.operation import Operation

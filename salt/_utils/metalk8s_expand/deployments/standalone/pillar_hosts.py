@@ -17,14 +17,14 @@ from metalk8s_expand.deployments.standalone.cluster_description import (
     ClusterDescription,
     get_master_address,
 )
-from metalk8s_expand.platform.kubernetes.metadata import (
+from metalk8s_expand.platform.kubernetes.objects import (
+    NodeObject,
     get_annotations,
     get_labels,
     get_name,
     get_taints,
     get_uid,
 )
-from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing import addresses, scalars
 from metalk8s_expand.platform.parsing.addresses import Address
 from metalk8s_expand.platform.salt import cache

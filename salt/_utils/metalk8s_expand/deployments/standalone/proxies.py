@@ -29,9 +29,7 @@ from metalk8s_expand.deployments.cluster_wide.stale_proxies import (
     unmark_stale,
 )
 from metalk8s_expand.deployments.standalone import sls_names
-from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
-from metalk8s_expand.platform.kubernetes.ports import API_PORT
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import API_PORT, NodeObject, get_labels, get_name
 from metalk8s_expand.platform.parsing.addresses import join_host_port
 from metalk8s_expand.platform.salt import minions, saltenv
 

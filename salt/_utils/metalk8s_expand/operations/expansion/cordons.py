@@ -25,7 +25,7 @@ from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.platform.clock import Task, Wait, retry
 from metalk8s_expand.platform.kubernetes.api import JsonObject
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject
 from metalk8s_expand.runs.steps import StepName
 
 # The API may be unavailable for a while, because a control-plane node joins at the same time.

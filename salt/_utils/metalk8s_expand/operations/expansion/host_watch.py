@@ -21,7 +21,7 @@ from metalk8s_expand.platform.errors import DeployError, UnreachableError
 from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.salt import minions as salt_minions
-from metalk8s_expand.platform.salt.repeated_job import RepeatedJob
+from metalk8s_expand.platform.salt.minions import RepeatedJob
 from metalk8s_expand.platform.ssh import process
 from metalk8s_expand.platform.ssh.target import Target
 from metalk8s_expand.runs.context import RunContext

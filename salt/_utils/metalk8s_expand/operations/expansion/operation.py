@@ -22,8 +22,8 @@ from metalk8s_expand.operations.pod_test.runner import PodTest
 from metalk8s_expand.operations.preflight.checks.facts import HostFacts
 from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.platform.errors import ExpandError, PreflightError
-from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
-from metalk8s_expand.platform.salt.states.orchestrations import Orchestrations
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject
+from metalk8s_expand.platform.salt.orchestrations import Orchestrations
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import Operation
 from metalk8s_expand.runs.output.events import StepState

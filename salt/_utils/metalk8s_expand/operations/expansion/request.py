@@ -9,10 +9,10 @@ from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
-from metalk8s_expand.cluster.config import selection, settings
-from metalk8s_expand.cluster.config.arguments import find_unknown_arguments, parse_all
+from metalk8s_expand.cluster.config import arguments as selection
+from metalk8s_expand.cluster.config import settings
+from metalk8s_expand.cluster.config.arguments import Selection, find_unknown_arguments, parse_all
 from metalk8s_expand.cluster.config.node_entry import NODE_KEYS
-from metalk8s_expand.cluster.config.selection import Selection
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.hints import Command, build_command

@@ -36,8 +36,8 @@ from metalk8s_expand.platform.errors import QuorumError
 from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.blackout import BLACKOUT_CODE
+from metalk8s_expand.platform.salt.no_op_states import OVERRIDES_KEY
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, PREPARATION
-from metalk8s_expand.platform.salt.states.no_op_states import OVERRIDES_KEY
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.steps import StepName
 

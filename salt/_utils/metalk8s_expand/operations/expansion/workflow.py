@@ -50,7 +50,7 @@ from metalk8s_expand.platform.problems import (
     serialize_texts,
     to_problem,
 )
-from metalk8s_expand.platform.salt import job_cache
+from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.runs import approvals, orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.output.events import StepState
@@ -108,7 +108,7 @@ def plan_expansion(
         record_plan_notes(expansion, plan, warnings)
         usable = select_usable_nodes(expansion, plan, started)
         if usable.deploying:
-            job_cache.ensure_space(run.cluster.opts)
+            capacity.ensure_space(run.cluster.opts)
     # Any minion can send a request to the queue, so one never overrules an operator.
     covered = replace(usable, unchanged=()) if select_plan else plan
     run.journal.record_request(plan.removals, staying=usable.kept & covered.kept)

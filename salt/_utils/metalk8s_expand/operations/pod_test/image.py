@@ -8,8 +8,8 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.deployments.resolver import resolve_deployment
-from metalk8s_expand.platform.kubernetes.metadata import get_labels
-from metalk8s_expand.platform.salt.pillar.compilation import read_master_pillar
+from metalk8s_expand.platform.kubernetes.objects import get_labels
+from metalk8s_expand.platform.salt.pillar import read_master_pillar
 
 
 class PodTestImages:

@@ -45,9 +45,12 @@ from metalk8s_expand.platform.errors import (
     UnreachableError,
 )
 from metalk8s_expand.platform.hints import Command, Hint, Text, join_hints
-from metalk8s_expand.platform.kubernetes.metadata import get_name, get_taints
-from metalk8s_expand.platform.kubernetes.ports import KUBELET_PORT
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import (
+    KUBELET_PORT,
+    NodeObject,
+    get_name,
+    get_taints,
+)
 from metalk8s_expand.platform.parsing.addresses import join_host_port
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.output.progress import Progress

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 
-from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.cluster.config.preflight import CheckName
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import members as etcd_members
@@ -33,7 +33,7 @@ from metalk8s_expand.platform.errors import (
     UnreachableError,
 )
 from metalk8s_expand.platform.hints import Hint, Text, build_command, join_hints
-from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_name
+from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE, get_labels, get_name
 from metalk8s_expand.platform.kubernetes.readiness import find_api_problems
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.file_server import FileServer

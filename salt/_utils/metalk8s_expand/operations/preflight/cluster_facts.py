@@ -17,8 +17,8 @@ from typing import Any, Literal
 from urllib.parse import urlsplit
 
 from metalk8s_expand.cluster.config import cluster_values
-from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.config.cluster_values import ClusterConfiguration
+from metalk8s_expand.cluster.config.preflight import CheckName
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.config.sources import read_cluster_configuration
 from metalk8s_expand.cluster.context import ClusterContext
@@ -44,13 +44,17 @@ from metalk8s_expand.operations.preflight.checks.context import (
     HostPort,
 )
 from metalk8s_expand.platform.errors import SettingsError, UnreachableError
-from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_name
-from metalk8s_expand.platform.kubernetes.ports import API_PORT
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import (
+    API_PORT,
+    SYSTEM_NAMESPACE,
+    NodeObject,
+    get_labels,
+    get_name,
+)
 from metalk8s_expand.platform.parsing.addresses import canonicalize
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.salt.master import read_extension_options, read_master_fingerprint
-from metalk8s_expand.platform.salt.pillar.compilation import read_master_pillar
+from metalk8s_expand.platform.salt.pillar import read_master_pillar
 from metalk8s_expand.platform.salt_calls.master import get_python_version
 from metalk8s_expand.platform.salt_calls.ssh import list_compiled_files
 from metalk8s_expand.runs.journal.reader import read_journal

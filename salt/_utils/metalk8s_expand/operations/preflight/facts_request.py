@@ -7,8 +7,7 @@ from collections.abc import Mapping, Sequence
 from itertools import product
 from typing import TypedDict
 
-from metalk8s_expand.cluster.config.check_names import CheckName
-from metalk8s_expand.cluster.config.thresholds import Thresholds
+from metalk8s_expand.cluster.config.preflight import CheckName, Thresholds
 from metalk8s_expand.cluster.nodes import health, roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide.known_profiles import DEFAULT_PROFILE

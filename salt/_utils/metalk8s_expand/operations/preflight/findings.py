@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Literal, TypedDict
 
-from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.cluster.config.preflight import CheckName
 from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.preflight.checks import identity

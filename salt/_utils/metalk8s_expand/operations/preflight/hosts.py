@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
-from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.cluster.config.preflight import CheckName
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import duplicates, roster
@@ -38,8 +38,8 @@ from metalk8s_expand.platform.remote import host_facts
 from metalk8s_expand.platform.salt.master import read_extension_options
 from metalk8s_expand.platform.salt.minions import Minions
 from metalk8s_expand.platform.ssh import process
+from metalk8s_expand.platform.ssh.client import ScriptResult
 from metalk8s_expand.platform.ssh.diagnosis import build_error
-from metalk8s_expand.platform.ssh.scripts import ScriptResult
 from metalk8s_expand.platform.ssh.target import Target
 from metalk8s_expand.runs.steps import StepName
 

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.sanitize import sanitize
-from metalk8s_expand.platform.ssh import known_messages, process, thin
+from metalk8s_expand.platform.ssh import process, thin
 from metalk8s_expand.platform.ssh.diagnosis import build_error
-from metalk8s_expand.platform.ssh.failures import SSHFailure
+from metalk8s_expand.platform.ssh.failures import SSHFailure, explain_missing_command
 from metalk8s_expand.platform.ssh.process import ProcessResult
 from metalk8s_expand.platform.ssh.target import Target
 
@@ -126,7 +126,7 @@ def _evaluate_result(target: Target, result: ProcessResult, marker: str) -> Reac
             f"the shell exited with {result.returncode} and did not run the command; "
             f"it printed: {sanitize(printed, 500)}"
         )
-        raise build_error(target, known_messages.explain_missing_command(detail, printed))
+        raise build_error(target, explain_missing_command(detail, printed))
     # The most fundamental problem comes first.
     found = (_find_python_failure(target, output), _find_sudo_failure(target, output))
     failures = [*filter(None, found), *_find_space_failures(output)]

@@ -10,7 +10,7 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
-from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.cluster.config.preflight import CheckName
 from metalk8s_expand.operations.preflight.checks.context import CheckContext
 from metalk8s_expand.operations.preflight.checks.facts import DNF_SCHEMA, CopyResult, DnfResult
 from metalk8s_expand.platform.errors import UnreachableError

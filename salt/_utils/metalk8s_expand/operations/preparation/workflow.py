@@ -19,7 +19,7 @@ from metalk8s_expand.platform.clock import Task
 from metalk8s_expand.platform.errors import DeployError, raise_if_error
 from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.problems import to_problem
-from metalk8s_expand.platform.salt import job_cache
+from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.platform.salt.minions import find_unreachable_minions
 from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.context import RunContext
@@ -96,7 +96,7 @@ def _fail_lost_hosts(expansion: Expansion, names: Sequence[str]) -> None:
 
 def _prepare_all(expansion: Expansion, plan: Plan) -> None:
     run = expansion.run
-    job_cache.ensure_space(run.cluster.opts)
+    capacity.ensure_space(run.cluster.opts)
     # An upgrade may have started while the hosts were checked.
     run.ensure_alone()
     with expansion.phases.measure(PhaseName.SALT_SSH):

@@ -16,7 +16,7 @@ from typing import TypedDict
 
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.hints import Hint, Text, build_command
-from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
+from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE
 from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.parsing.scalars import InvalidValueError
 from metalk8s_expand.platform.problems import MessageList, label_with_node

@@ -12,7 +12,7 @@ from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_deployment
 from metalk8s_expand.cluster.nodes.health import is_deployed
 from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.kubernetes.objects import get_name
 from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.unfinished_removals import find_left_out

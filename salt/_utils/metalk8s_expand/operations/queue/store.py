@@ -20,8 +20,12 @@ from metalk8s_expand.operations.queue.rules import (
     serialize_requests,
 )
 from metalk8s_expand.platform.clock import Clock
-from metalk8s_expand.platform.kubernetes.client import Kube, store_config_map
-from metalk8s_expand.platform.kubernetes.conflicts import TimeLimit, retry_on_conflict
+from metalk8s_expand.platform.kubernetes.client import (
+    Kube,
+    TimeLimit,
+    retry_on_conflict,
+    store_config_map,
+)
 
 log = logging.getLogger(__name__)
 

@@ -12,8 +12,7 @@ from metalk8s_expand.cluster.nodes.presence import Presence
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import versions
 from metalk8s_expand.platform.hints import Command, Hint, Text, build_command
-from metalk8s_expand.platform.kubernetes.metadata import get_labels
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels
 from metalk8s_expand.platform.parsing.addresses import canonicalize
 from metalk8s_expand.platform.problems import Problem, to_problem
 

@@ -18,12 +18,12 @@ from dataclasses import dataclass, field, replace
 from typing import Any, TypedDict
 
 from metalk8s_expand.cluster.config import settings
+from metalk8s_expand.cluster.config.arguments import Selection, is_glob, match_names
 from metalk8s_expand.cluster.config.node_entry import (
     RESERVED_LABELS,
     RESERVED_TAINT_PREFIX,
     NodeDefaults,
 )
-from metalk8s_expand.cluster.config.selection import Selection, is_glob, match_names
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE, PILLAR
 from metalk8s_expand.cluster.nodes import manifest, roles, ssh_annotations
 from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED, OwnedFields
@@ -32,16 +32,17 @@ from metalk8s_expand.cluster.nodes.roles import PROFILES, Profile, Taint
 from metalk8s_expand.cluster.nodes.spec import DEFAULT_KEY_DIRECTORY, KEY_NAME, SshSpec
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
 from metalk8s_expand.platform.hints import Command, Hint, Text, join_hints
-from metalk8s_expand.platform.kubernetes.metadata import (
+from metalk8s_expand.platform.kubernetes.objects import (
     FIELD_MANAGER,
+    ManagedFieldsEntry,
+    NodeObject,
     get_labels,
     get_metadata,
     get_name,
     get_taints,
 )
-from metalk8s_expand.platform.kubernetes.types import ManagedFieldsEntry, NodeObject
 from metalk8s_expand.platform.parsing import scalars
-from metalk8s_expand.platform.parsing.suggestions import join_names, suggest_names
+from metalk8s_expand.platform.parsing.reader import join_names, suggest_names
 from metalk8s_expand.platform.sanitize import sanitize
 
 # Controllers set and remove these taints. Unlike a label, one taint has no manager to show that.

@@ -38,10 +38,8 @@ from metalk8s_expand.operations.registration.ownership_store import StoredRecord
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, SettingsError
 from metalk8s_expand.platform.hints import Command, Hint, join_hints
 from metalk8s_expand.platform.kubernetes.api import JsonObject
-from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.conflicts import AttemptLimit, retry_on_conflict
-from metalk8s_expand.platform.kubernetes.metadata import get_labels
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.client import AttemptLimit, Kube, retry_on_conflict
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels
 from metalk8s_expand.platform.problems import Problem, to_problem
 
 log = logging.getLogger(__name__)

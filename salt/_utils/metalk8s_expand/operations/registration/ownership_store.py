@@ -34,9 +34,14 @@ from metalk8s_expand.platform.errors import (
 )
 from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.api import MAX_CONNECTIONS, JsonObject
-from metalk8s_expand.platform.kubernetes.client import Kube, explain_forbidden, store_config_map
-from metalk8s_expand.platform.kubernetes.conflicts import AttemptLimit, retry_on_conflict
-from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.kubernetes.client import (
+    AttemptLimit,
+    Kube,
+    explain_forbidden,
+    retry_on_conflict,
+    store_config_map,
+)
+from metalk8s_expand.platform.kubernetes.objects import get_name
 
 log = logging.getLogger(__name__)
 

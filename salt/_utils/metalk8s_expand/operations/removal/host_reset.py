@@ -15,8 +15,8 @@ from metalk8s_expand.cluster.config import cluster_values
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.config.sources import read_cluster_configuration
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.hosts import roster, vouched_keys
-from metalk8s_expand.cluster.hosts.observation import HostInventory, HostReport
+from metalk8s_expand.cluster.hosts import roster, unverified_hosts
+from metalk8s_expand.cluster.hosts.verdict import HostInventory, HostReport
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.preflight.ssh import check_ssh
 from metalk8s_expand.platform.errors import (
@@ -125,7 +125,7 @@ def inspect_hosts(
     hosts = _inspect_concurrently(cluster, settings, contacts)
     logins = {name: (contact, hosts[name].cause) for name, contact in contacts.items() if contact}
     vouched = {
-        name: contacts[name] for name in sorted(vouched_keys.learn(cluster, settings, logins))
+        name: contacts[name] for name in sorted(unverified_hosts.learn(cluster, settings, logins))
     }
     return hosts | _inspect_concurrently(cluster, settings, vouched)
 

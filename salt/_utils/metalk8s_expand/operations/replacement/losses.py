@@ -10,8 +10,12 @@ from metalk8s_expand.cluster.nodes import manifest, roles
 from metalk8s_expand.cluster.nodes.manifest import OwnedFields
 from metalk8s_expand.cluster.workloads.losses import Loss, LossCode, format_name
 from metalk8s_expand.operations.replacement.rules import Observation
-from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_taints
-from metalk8s_expand.platform.kubernetes.types import NodeObject, TaintData
+from metalk8s_expand.platform.kubernetes.objects import (
+    NodeObject,
+    TaintData,
+    get_labels,
+    get_taints,
+)
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.sanitize import sanitize
 

@@ -11,14 +11,19 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from metalk8s_expand.cluster.etcd.members import Member, find_by_node
-from metalk8s_expand.cluster.hosts.observation import HostInventory
-from metalk8s_expand.cluster.hosts.verdict import NAMED, ExpectedHost, Identity, identify
+from metalk8s_expand.cluster.hosts.verdict import (
+    NAMED,
+    ExpectedHost,
+    HostInventory,
+    Identity,
+    identify,
+)
 from metalk8s_expand.cluster.nodes import health, termination
 from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
 from metalk8s_expand.cluster.nodes.presence import Presence
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.enums import StrEnum
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject
 from metalk8s_expand.platform.parsing.addresses import parse_address
 
 

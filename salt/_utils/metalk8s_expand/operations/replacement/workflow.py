@@ -40,10 +40,9 @@ from metalk8s_expand.platform.errors import (
     raise_if_error,
 )
 from metalk8s_expand.platform.hints import Hint, build_command
-from metalk8s_expand.platform.kubernetes.metadata import get_uid
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_uid
 from metalk8s_expand.platform.problems import Problem, to_problem
-from metalk8s_expand.platform.salt import job_cache
+from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.runs import approvals, orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.reports.phases import PhaseLog, PhaseName
@@ -76,7 +75,7 @@ def plan_replacement(
         )
     )
     if plan.addition.plan.deploying:
-        job_cache.ensure_space(run.cluster.opts)
+        capacity.ensure_space(run.cluster.opts)
     if (plan.addition.plan.deploying and plan.observed.new.is_etcd) or plan.observed.member:
         raise_if_error(orphaned_jobs.find_membership_conflict(run, request.old))
     if request.old in run.busy and plan.order is not Order.ADD_ONLY:

@@ -11,7 +11,7 @@ from itertools import chain
 from metalk8s_expand.cluster.certificates import expiry
 from metalk8s_expand.cluster.certificates.collection import summarize_expiry
 from metalk8s_expand.cluster.certificates.expiry import CertificatesByNode
-from metalk8s_expand.cluster.config.selection import Selection
+from metalk8s_expand.cluster.config.arguments import Selection
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import duplicates, prepared_hosts
@@ -59,8 +59,7 @@ from metalk8s_expand.platform.console.names import MAX_FIRST_NAMES, format_first
 from metalk8s_expand.platform.documentation import locate_document
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
 from metalk8s_expand.platform.hints import Hint, Text, build_command, join_hints
-from metalk8s_expand.platform.kubernetes.metadata import get_name
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_name
 from metalk8s_expand.platform.problems import (
     Problem,
     describe_node,
@@ -71,7 +70,7 @@ from metalk8s_expand.platform.problems import (
 )
 from metalk8s_expand.platform.salt import minions
 from metalk8s_expand.platform.salt.master import get_master_node
-from metalk8s_expand.platform.salt_calls.terminal_logs import hide_logs_from_terminal
+from metalk8s_expand.platform.salt_calls.terminal import hide_logs_from_terminal
 from metalk8s_expand.runs import unfinished_removals
 from metalk8s_expand.runs.journal.reader import describe_removals, read_journal
 from metalk8s_expand.runs.journal.record import JournalRecord

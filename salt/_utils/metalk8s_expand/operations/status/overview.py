@@ -20,8 +20,13 @@ from metalk8s_expand.operations.status.schema import (
     NodesSummary,
     OverviewData,
 )
-from metalk8s_expand.platform.kubernetes.metadata import JsonMapping, get_labels, get_name
-from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
+from metalk8s_expand.platform.kubernetes.objects import (
+    JsonMapping,
+    NodeObject,
+    PodObject,
+    get_labels,
+    get_name,
+)
 from metalk8s_expand.platform.problems import serialize_details, serialize_texts
 from metalk8s_expand.platform.sanitize import sanitize_json
 from metalk8s_expand.runs.locking.rules import Lease

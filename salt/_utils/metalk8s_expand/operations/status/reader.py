@@ -25,10 +25,8 @@ from metalk8s_expand.deployments.health.verification import COREDNS
 from metalk8s_expand.operations.status.overview import Dns, Overview, Unknown
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ExpandError, UnreachableError
-from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.kubeconfig import find_kubeconfig
-from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.client import Kube, find_kubeconfig
+from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE, NodeObject, get_labels
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs.locking import rules

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TypeVar
 
 from metalk8s_expand.cluster.certificates.expiry import ExpirySummary
-from metalk8s_expand.cluster.etcd.snapshots import snapshot_policy
+from metalk8s_expand.cluster.etcd import snapshot_policy
 from metalk8s_expand.deployments.interface.saltenv_status import (
     Adjustment,
     AdjustmentState,

@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from typing import TextIO
 
 from metalk8s_expand.platform.console.text import DEFAULT_WIDTH
-from metalk8s_expand.platform.salt_calls.terminal_logs import logs_to_terminal
+from metalk8s_expand.platform.salt_calls.terminal import logs_to_terminal
 
 # ANSI escape sequences.
 CURSOR_UP = "\x1b[{}A"

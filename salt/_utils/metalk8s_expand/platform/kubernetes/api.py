@@ -20,9 +20,8 @@ from urllib.parse import urlencode, urlsplit
 
 from metalk8s_expand.platform.errors import ConflictError, UnreachableError
 from metalk8s_expand.platform.kubernetes import diagnosis
-from metalk8s_expand.platform.kubernetes.diagnosis import ApiDiagnoser
-from metalk8s_expand.platform.kubernetes.metadata import FIELD_MANAGER
-from metalk8s_expand.platform.kubernetes.repairs import Repairs
+from metalk8s_expand.platform.kubernetes.diagnosis import ApiDiagnoser, Repairs
+from metalk8s_expand.platform.kubernetes.objects import FIELD_MANAGER
 from metalk8s_expand.platform.sanitize import quote_error, sanitize
 
 if TYPE_CHECKING:

@@ -2,26 +2,51 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar, cast
+from dataclasses import dataclass, field
+from typing import Any, TypedDict, TypeVar, cast
 
-from metalk8s_expand.platform.errors import ConflictError, UnreachableError
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.errors import ConflictError, ExpandError, UnreachableError
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN, JsonObject, KubeApi
-from metalk8s_expand.platform.kubernetes.metadata import (
+from metalk8s_expand.platform.kubernetes.diagnosis import Repairs
+from metalk8s_expand.platform.kubernetes.objects import (
     LEASE_NAME,
     LEASE_NAMESPACE,
     SYSTEM_NAMESPACE,
+    DaemonSetObject,
+    NodeObject,
+    PodObject,
     get_metadata,
     is_cordon_manager,
+    parse_timestamp,
 )
-from metalk8s_expand.platform.kubernetes.repairs import Repairs
-from metalk8s_expand.platform.kubernetes.types import DaemonSetObject, NodeObject, PodObject
+from metalk8s_expand.platform.salt.master import read_extension_options
+
+log = logging.getLogger(__name__)
+
 
 Result = TypeVar("Result")
 
 
 NODES_PATH = "/api/v1/nodes"
+
+# Exists with kubeadm and on a bootstrap node, but is not mounted into MetalK8s's Salt master.
+DEFAULT_PATH = "/etc/kubernetes/admin.conf"
+EXTENSION_OPTION = "metalk8s_expand:kubeconfig"
+SALT_OPTION = "kubernetes.kubeconfig"
+
+# A controller retries at least every 1000 seconds, so an older event is about something else.
+MAX_EVENT_AGE_S = 1200.0
+
+# By default, the API server waits 10 s for a webhook.
+TIMEOUT_S = 12.0
+# Admission plugins and validation reject a request with these. A webhook may choose any status.
+_REJECTION_STATUSES = (400, 403, 422)
+# These rejections are about the master's own permissions, or about the dry run itself.
+_INCONCLUSIVE_MARKERS = ("cannot create resource", "cannot delete resource", "support dry run")
 
 
 class Kube(KubeApi):
@@ -270,3 +295,128 @@ def explain_forbidden(what: str, request: Callable[[], Result]) -> Result:
             cause=error.cause,
             hint=error.hint or Repairs().grant_permissions(),
         ) from error
+
+
+class KubeconfigData(TypedDict):
+    path: str
+    context: str | None
+    source: str
+
+
+@dataclass(frozen=True)
+class Kubeconfig:
+    """A kubeconfig file and the context to use."""
+
+    path: str
+    # None selects the kubeconfig's current context.
+    context: str | None
+    # The master option that the path comes from.
+    source: str
+    # The master's configuration, which determines how a broken kubeconfig is repaired.
+    opts: Mapping[str, Any] = field(default_factory=dict, compare=False, repr=False)
+
+    def as_dict(self) -> KubeconfigData:
+        return {"path": self.path, "context": self.context, "source": self.source}
+
+    def connect(self) -> Kube:
+        """Return an API client. Raises UnreachableError if the kubeconfig cannot be loaded."""
+        return Kube.from_kubeconfig(self.path, context=self.context, opts=self.opts)
+
+
+def find_kubeconfig(opts: Mapping[str, Any]) -> Kubeconfig:
+    """Return the kubeconfig that the Salt master's configuration selects.
+
+    The first choice is the option ``metalk8s_expand:kubeconfig``, and the last is ``DEFAULT_PATH``.
+    In between comes ``kubernetes.kubeconfig``, which MetalK8s sets for Salt's Kubernetes modules:
+    https://docs.saltproject.io/en/latest/ref/modules/all/salt.modules.kubernetesmod.html
+    """
+    options = read_extension_options(opts)
+    path, context, source = DEFAULT_PATH, options.get("context"), "the default"
+    if options.get("kubeconfig"):
+        path, source = str(options["kubeconfig"]), EXTENSION_OPTION
+    elif opts.get(SALT_OPTION):
+        path, source = str(opts[SALT_OPTION]), SALT_OPTION
+        context = context or opts.get("kubernetes.context")
+    return Kubeconfig(path, str(context) if context else None, source, opts)
+
+
+def read_latest_events(kube: Kube, namespace: str, selector: str, now: float) -> list[JsonObject]:
+    """Return the selected events, oldest first. An empty ``namespace`` stands for all."""
+    path = f"/api/v1/namespaces/{namespace}/events" if namespace else "/api/v1/events"
+    events = kube.list_all(path, {"fieldSelector": selector})
+    recent = [event for event in events if now - read_time(event) < MAX_EVENT_AGE_S]
+    return sorted(recent, key=read_time)
+
+
+def read_time(event: JsonObject) -> float:
+    timestamp = event.get("lastTimestamp") or event.get("eventTime")
+    return parse_timestamp(timestamp) if timestamp else 0.0
+
+
+def find_rejection(kube: KubeApi, method: str, path: str, body: Mapping[str, Any]) -> str | None:
+    """Return why admission rejects a request: "" if it does not, and None if that is unknown."""
+    # With a body, a deletion ignores the options in the query.
+    options = {"dryRun": ["All"]} if method == "DELETE" else {}
+    status, message = kube.request_status(
+        method, path, {**body, **options}, {"dryRun": "All"}, TIMEOUT_S
+    )
+    if status < 300:
+        return ""
+    is_rejection = status in _REJECTION_STATUSES or ' webhook "' in message
+    if not is_rejection or any(marker in message for marker in _INCONCLUSIVE_MARKERS):
+        return None
+    return message.rstrip(".")
+
+
+class AttemptLimit:
+    """Retry conflicts immediately. After ``attempts`` in total, raise ``build_error(conflict)``."""
+
+    retried_errors = (ConflictError,)
+
+    def __init__(self, attempts: int, build_error: Callable[[ExpandError], ExpandError]) -> None:
+        self._remaining = attempts
+        self._build_error = build_error
+
+    def handle_failure(self, error: ExpandError) -> None:
+        self._remaining -= 1
+        if self._remaining <= 0:
+            raise self._build_error(error) from error
+
+
+class TimeLimit:
+    """Retry for ``timeout_s`` from now, then raise the last error.
+
+    Connection errors are retried too, so the write survives a restart of the API server.
+    """
+
+    retried_errors = (ConflictError, UnreachableError)
+
+    def __init__(
+        self, timeout_s: float, clock: Clock, pause: float | Callable[[], float] = 1.0
+    ) -> None:
+        self._deadline = clock.monotonic() + timeout_s
+        self._clock = clock
+        self._pause = pause
+
+    def handle_failure(self, error: ExpandError) -> None:
+        remaining_s = self._deadline - self._clock.monotonic()
+        if remaining_s <= 0:
+            raise error
+        pause_s = self._pause() if callable(self._pause) else self._pause
+        self._clock.sleep(min(pause_s, remaining_s))
+
+
+def retry_on_conflict(attempt: Callable[[], Result], limit: AttemptLimit | TimeLimit) -> Result:
+    """Call ``attempt`` until it succeeds, fails permanently or has used up ``limit``.
+
+    The attempt must read the current state first: if a response was lost, the change may already
+    have been applied. Each call needs a new ``limit``.
+    """
+    while True:
+        try:
+            return attempt()
+        except limit.retried_errors as error:
+            if not error.retry:
+                raise
+            limit.handle_failure(error)
+            log.debug("retrying a write after %s", error.code)

@@ -1,18 +1,19 @@
-"""Estimate how many concurrent deployments and connected minions the Salt master can handle.
-
-A deployment is the orchestration that installs one node. Each runs in a process on the master.
-"""
+"""Check whether the Salt master can handle the deployments, minions and job results of a run."""
 
 from __future__ import annotations
 
+import errno
 import math
 import re
+import shlex
+import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.platform.console.formatting import format_count
+from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.hints import Command, Hint, Text
 from metalk8s_expand.platform.problems import Problem, to_problem
 
@@ -31,6 +32,14 @@ OPEN_FILES_PER_MINION = 2
 # For regular files and the master's workers.
 RESERVED_OPEN_FILES = 1_000
 _HARD_OPEN_FILE_LIMIT = re.compile(r"^Max open files\s+\S+\s+(\d+)", re.MULTILINE)
+
+# The result of a deployment is a few hundred kilobytes.
+MAX_RESULT_BYTES = 1024 * 1024
+
+
+# Estimate how many concurrent deployments and connected minions the Salt master can handle.
+#
+# A deployment is the orchestration that installs one node. Each runs in a process on the master.
 
 
 @dataclass(frozen=True)
@@ -119,3 +128,34 @@ def _read_hard_open_file_limit(opts: Mapping[str, Any], proc: str) -> int | None
         return None
     match = _HARD_OPEN_FILE_LIMIT.search(limits)
     return int(match[1]) if match else None
+
+
+def ensure_space(opts: Mapping[str, Any]) -> None:
+    """Raise SettingsError if the master's job cache has no room for the result of a job.
+
+    Without a stored result, an orchestration that succeeded is indistinguishable from one that was
+    killed. This writes a temporary file to find out, and checks only the ``local_cache`` returner.
+    """
+    if opts.get("master_job_cache") != "local_cache":
+        return
+    directory = Path(str(opts["cachedir"])) / "jobs"
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryFile(dir=directory) as file:
+            file.write(bytes(MAX_RESULT_BYTES))
+    except OSError as error:
+        quoted = shlex.quote(str(directory))
+        hint: Text
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            hint = Hint(
+                "free space or inodes; on the Salt master, see: ",
+                Command(f"df -h {quoted} && df -i {quoted}"),
+            )
+        else:
+            hint = f"make {directory} a directory that the user of the Salt master can write to"
+        raise SettingsError(
+            f"the master cannot store results of jobs in {directory}: {error.strerror}, so nothing"
+            " was started",
+            code="job-cache-unwritable",
+            hint=hint,
+        ) from error

@@ -7,7 +7,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from metalk8s_expand.platform.salt.states.orchestration_result import parse_state_event
+from metalk8s_expand.platform.salt.orchestration_result import parse_state_event
 from metalk8s_expand.platform.salt_calls.master import EventListener, fire_event
 
 log = logging.getLogger(__name__)

@@ -9,7 +9,7 @@ from typing import Any
 
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.hints import Command, Hint
-from metalk8s_expand.platform.parsing.suggestions import suggest
+from metalk8s_expand.platform.parsing.reader import suggest
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.salt_calls.master import read_master_id

@@ -5,8 +5,10 @@ from __future__ import annotations
 import itertools
 import logging
 import time
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
+from dataclasses import dataclass
 from datetime import datetime, timezone
 from functools import cached_property, partial
 from typing import Any, TypeVar
@@ -19,7 +21,7 @@ from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.errors import DeadlineError, SettingsError, UnreachableError
 from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.parsing.addresses import parse_address
-from metalk8s_expand.platform.salt import job_cache
+from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.platform.salt.blackout import BLACKOUT
 from metalk8s_expand.platform.salt.keys import Keys
 from metalk8s_expand.platform.salt_calls.runners import JobCache, JobReturns, MinionCache, MinionJob
@@ -57,6 +59,15 @@ PREFETCH_REQUEST_TIMEOUT_S = 1
 REQUEST_TIMEOUT = "Salt request timed out"
 
 Result = TypeVar("Result")
+
+
+# How long ``send`` blocks for a minion that does not return.
+RETURN_TIMEOUT_S = 3.0
+# The pause between two jobs is this share of the time for which the minion has been silent.
+BACKOFF_RATIO = 0.2
+MAX_PAUSE_S = 15.0
+# With those pauses, a return counts for at least five minutes.
+MAX_PENDING_JOBS = 30
 
 
 class OpenJob:
@@ -367,7 +378,7 @@ def _build_publish_error(
     hint = Hint("check that salt-master runs, and that this command runs as its user")
     try:
         # Salt reports a job that it cannot store like any other failure.
-        job_cache.ensure_space(opts)
+        capacity.ensure_space(opts)
     except SettingsError as error:
         hint = Hint("its job cache cannot be written: ", error.hint or "")
     return UnreachableError(
@@ -396,3 +407,80 @@ def find_unreachable_minions(minions: Minions, names: Sequence[str]) -> dict[str
 
 def find_unresponsive_minions(minions: Minions, names: Sequence[str]) -> list[str]:
     return list(find_unreachable_minions(minions, names))
+
+
+# Send a quick job to minions again and again, and accept the returns that arrive late.
+#
+# A minion that is not connected never gets a job, so the job has to be repeated. An overloaded
+# minion gets every one and returns long after the sender has stopped listening, so each repetition
+# adds to its backlog. The master cannot tell the two apart.
+
+
+@dataclass(frozen=True)
+class Return:
+    value: object
+    # When the job was published, by the monotonic clock.
+    sent_at: float
+
+
+@dataclass(frozen=True)
+class _PendingJob:
+    job_id: str
+    sent_at: float
+    # The targets that have returned neither this job nor a later one.
+    silent: set[str]
+
+
+class RepeatedJob:
+    """One function with its arguments. It must be safe to run any number of times."""
+
+    def __init__(
+        self, minions: Minions, clock: Clock, function: str, arguments: Sequence[object] = ()
+    ) -> None:
+        self._minions = minions
+        self._clock = clock
+        self._function = function
+        self._arguments = arguments
+        # Oldest first.
+        self._pending: deque[_PendingJob] = deque(maxlen=MAX_PENDING_JOBS)
+
+    def send(self, names: Collection[str]) -> dict[str, Return]:
+        """Send the job to these accepted minions, and return the returns that arrive promptly.
+
+        A silent minion is skipped until its pause is over. Raises UnreachableError if the master
+        cannot publish the job.
+        """
+        targets = sorted(filter(self._is_due, names))
+        if not targets:
+            return {}
+        sent_at = self._clock.monotonic()
+        job_id, values = self._minions.send_job(
+            targets, self._function, self._arguments, RETURN_TIMEOUT_S
+        )
+        job = _PendingJob(job_id, sent_at, set(targets))
+        self._pending.append(job)
+        return self._accept(job, values, targets)
+
+    def read_late_returns(self, names: Collection[str]) -> dict[str, Return]:
+        """Return each minion's newest return that has not been returned yet. This sends nothing."""
+        returns: dict[str, Return] = {}
+        for job in self._pending:
+            if not job.silent.isdisjoint(names):
+                returns |= self._accept(job, self._minions.read_returns(job.job_id), names)
+        return returns
+
+    def _accept(
+        self, job: _PendingJob, values: Mapping[str, object], names: Collection[str]
+    ) -> dict[str, Return]:
+        returned = job.silent.intersection(values, names)
+        for each in self._pending:
+            if each.sent_at <= job.sent_at:
+                each.silent.difference_update(returned)
+        return {name: Return(values[name], job.sent_at) for name in returned}
+
+    def _is_due(self, name: str) -> bool:
+        sent_times = [job.sent_at for job in self._pending if name in job.silent]
+        if not sent_times:
+            return True
+        pause = min((sent_times[-1] - sent_times[0]) * BACKOFF_RATIO, MAX_PAUSE_S)
+        return self._clock.monotonic() - sent_times[-1] >= pause

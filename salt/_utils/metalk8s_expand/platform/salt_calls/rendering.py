@@ -7,7 +7,7 @@ from typing import Any, Callable, Dict, Iterator, List, Mapping, Optional, Tuple
 from metalk8s_expand.pillar_guard import isolation
 from metalk8s_expand.platform.salt_calls.dispatch import runs_in_salt
 from metalk8s_expand.platform.salt_calls.master import build_minion_opts
-from metalk8s_expand.platform.salt_calls.terminal_logs import hide_logs_from_terminal
+from metalk8s_expand.platform.salt_calls.terminal import hide_logs_from_terminal
 
 # Salt's message for a top file that does not map saltenvs to targets to lists.
 TOP_SHAPE_ERROR = "Error encountered while rendering pillar top file."

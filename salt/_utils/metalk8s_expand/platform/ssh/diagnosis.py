@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import re
+import socket
 import stat
+import threading
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -13,11 +17,16 @@ from tempfile import NamedTemporaryFile
 
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Hint
+from metalk8s_expand.platform.parsing.addresses import join_host_port
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.sanitize import sanitize
-from metalk8s_expand.platform.ssh import host_keys, known_messages, process
-from metalk8s_expand.platform.ssh.failures import CAUSES_IN_SSHD_LOG, SSHD_LOG, SSHFailure
-from metalk8s_expand.platform.ssh.port_probe import probe_port
+from metalk8s_expand.platform.ssh import failures, host_keys, process
+from metalk8s_expand.platform.ssh.failures import (
+    CAUSES_IN_SSHD_LOG,
+    SSHD_LOG,
+    SSHFailure,
+    recognize_throttling,
+)
 from metalk8s_expand.platform.ssh.process import ProcessResult, TimeBudget, run
 from metalk8s_expand.platform.ssh.target import Target
 
@@ -37,6 +46,30 @@ BANNER_RECEIVED = re.compile(r"^debug1: Remote protocol version ", re.MULTILINE)
 AUTHENTICATED = re.compile(r"^(Authenticated to |debug1: Authentication succeeded)", re.MULTILINE)
 HOST_KEY_REJECTED = "Host key verification failed"
 PERMISSION_DENIED = "Permission denied ("
+
+ADDRESS_FAMILIES = {"inet": socket.AF_INET, "inet6": socket.AF_INET6}
+NO_ROUTE_ERRNOS = {
+    errno.EHOSTUNREACH,
+    errno.ENETUNREACH,
+    errno.ENETDOWN,
+    errno.EHOSTDOWN,
+    errno.EADDRNOTAVAIL,
+}
+# A server may send other lines before its banner (RFC 4253, 4.2), but no real one sends this much.
+MAX_BYTES_BEFORE_BANNER = 8192
+# Ordered by how far the connection got.
+CAUSES_BY_PROGRESS = (
+    "no-route",
+    "time-out",
+    "connection-refused",
+    "connection-closed",
+    "banner-time-out",
+    "not-ssh",
+)
+
+
+# An address family and a socket address.
+_Address = tuple[int, tuple[object, ...]]
 
 
 def parse_config(output: str) -> dict[str, str]:
@@ -129,7 +162,7 @@ class LoginDiagnoser:
             return failure
         # Without a common algorithm, OpenSSH exits silently before it looks at any key.
         retried = self._retry_login(output)
-        if failure is None or retried.cause == known_messages.NO_COMMON_ALGORITHM:
+        if failure is None or retried.cause == failures.NO_COMMON_ALGORITHM:
             return retried
         return failure
 
@@ -158,9 +191,9 @@ class LoginDiagnoser:
 
     def describe_rejected_login(self, output: str) -> SSHFailure:
         """Explain a login that ended before it was authenticated, from what OpenSSH printed."""
-        if failure := known_messages.recognize_login_failure(output, self.target.user):
+        if failure := failures.recognize_login_failure(output, self.target.user):
             return failure
-        if not known_messages.is_key_rejected(output):
+        if not failures.is_key_rejected(output):
             return SSHFailure(
                 "connection-closed", "sshd sends its banner, but closes the connection at the login"
             )
@@ -169,10 +202,10 @@ class LoginDiagnoser:
         if path:
             key = f"{path} ({read_key_fingerprint(path, self.budget)})"
         return SSHFailure(
-            known_messages.KEY_REFUSED,
+            failures.KEY_REFUSED,
             f"sshd rejects {key} for {self.target.user}: the key is not authorized, or the user"
             " does not exist or may not log in; sshd does not report which",
-            known_messages.ROOT_KEY_HINT if self.target.user == "root" else "",
+            failures.ROOT_KEY_HINT if self.target.user == "root" else "",
         )
 
     def _retry_login(self, first_output: str) -> SSHFailure:
@@ -241,11 +274,11 @@ def diagnose_proxied_login(
             f"the connection through {diagnosis.proxy} {outcome} before the host's sshd responded"
         )
         failure = SSHFailure("ssh-failed", message)
-        return known_messages.add_jump_host_hint(failure, login.result.stderr)
+        return failures.add_jump_host_hint(failure, login.result.stderr)
     failure = _diagnose_response(diagnosis, first, login)
     if failure.cause == "connection-lost":
         # The second login worked, so a busy jump host may have dropped the first.
-        return known_messages.add_jump_host_hint(failure, first.stderr)
+        return failures.add_jump_host_hint(failure, first.stderr)
     return failure
 
 
@@ -262,7 +295,7 @@ def _diagnose_response(
     if login.authenticated:
         return diagnosis.describe_session(login.result.returncode)
     if KEY_EXCHANGE_FINISHED not in login.log:
-        failure = known_messages.recognize_login_failure(login.log, diagnosis.target.user)
+        failure = failures.recognize_login_failure(login.log, diagnosis.target.user)
         message = "sshd sends its banner, but the key exchange is aborted"
         return failure or SSHFailure("connection-closed", message)
     return diagnosis.diagnose_key_file() or diagnosis.describe_rejected_login(login.output)
@@ -324,3 +357,99 @@ def _find_access_problem(path: str) -> SSHFailure | None:
         message = f"the key file {path} is accessible to other users (mode {mode:04o})"
         return SSHFailure("key-file-mode", message)
     return None
+
+
+def probe_port(host: str, port: int, family: str, timeout: float) -> SSHFailure | None:
+    """Return why the port sends no SSH banner within ``timeout`` seconds, or None if it does.
+
+    A plain socket needs no process, and its error numbers identify the cause precisely. Like
+    OpenSSH, this tries every address of the host. ``family`` is OpenSSH's AddressFamily.
+    """
+    deadline = time.monotonic() + timeout
+    addresses = _resolve(host, port, ADDRESS_FAMILIES.get(family, socket.AF_UNSPEC), timeout)
+    if isinstance(addresses, SSHFailure):
+        return addresses
+    failures = []
+    for index, address in enumerate(addresses):
+        remaining = max(0.1, deadline - time.monotonic())
+        failure = _probe_address(address, remaining / (len(addresses) - index))
+        if failure is None:
+            return None
+        failures.append(failure)
+    # The connection that got farthest has the most informative failure.
+    return max(failures, key=lambda failure: CAUSES_BY_PROGRESS.index(failure.cause))
+
+
+def _resolve(host: str, port: int, family: int, timeout: float) -> list[_Address] | SSHFailure:
+    """Resolve a name in a separate thread, because getaddrinfo has no timeout."""
+    outcome: list[list[_Address] | SSHFailure] = []
+
+    def resolve() -> None:
+        try:
+            records = socket.getaddrinfo(host, port, family, socket.SOCK_STREAM)
+            outcome.append([(record[0], record[4]) for record in records])
+        except (OSError, UnicodeError) as exc:
+            message = f"the name {host} does not resolve: {_describe_error(exc)}"
+            outcome.append(SSHFailure("name-does-not-resolve", message))
+
+    thread = threading.Thread(target=resolve, daemon=True)
+    thread.start()
+    thread.join(timeout)
+    if outcome:
+        return outcome[0]
+    message = f"resolving the name {host} timed out after {timeout:.0f} s"
+    return SSHFailure("name-does-not-resolve", message)
+
+
+def _probe_address(address: _Address, timeout: float) -> SSHFailure | None:
+    family, socket_address = address
+    host, port = socket_address[:2]
+    endpoint = join_host_port(str(host), str(port))
+    deadline = time.monotonic() + timeout
+    with socket.socket(family, socket.SOCK_STREAM) as connection:
+        connection.settimeout(timeout)
+        try:
+            connection.connect(socket_address)
+        except TimeoutError:
+            return SSHFailure("time-out", f"no response from {endpoint} within {timeout:.0f} s")
+        except ConnectionRefusedError:
+            return SSHFailure("connection-refused", f"connection refused by {endpoint}")
+        except OSError as exc:
+            cause = "no-route" if exc.errno in NO_ROUTE_ERRNOS else "time-out"
+            message = f"{endpoint} is not reachable: {_describe_error(exc)}"
+            # The hint suggests ``ip route get``, which accepts no host name.
+            return SSHFailure(cause, message, values={"host": str(host)})
+        return _wait_for_banner(endpoint, connection, deadline, timeout)
+
+
+def _wait_for_banner(
+    endpoint: str, connection: socket.socket, deadline: float, timeout: float
+) -> SSHFailure | None:
+    received = b""
+    try:
+        while len(received) < MAX_BYTES_BEFORE_BANNER:
+            connection.settimeout(max(0.01, deadline - time.monotonic()))
+            chunk = connection.recv(1024)
+            received += chunk
+            if any(line.startswith(b"SSH-") for line in received.splitlines()):
+                return None
+            if failure := recognize_throttling(endpoint, received):
+                return failure
+            if not chunk:
+                break
+    except TimeoutError:
+        message = (
+            f"{endpoint} accepts the connection, but sends no SSH banner within {timeout:.0f} s"
+        )
+        return SSHFailure("banner-time-out", message)
+    except OSError as exc:
+        message = f"{endpoint} accepts the connection and resets it: {_describe_error(exc)}"
+        return SSHFailure("connection-closed", message)
+    if not received:
+        message = f"{endpoint} accepts the connection and closes it without an SSH banner"
+        return SSHFailure("connection-closed", message)
+    return SSHFailure("not-ssh", f"{endpoint} sends {received[:80]!r} instead of an SSH banner")
+
+
+def _describe_error(exc: Exception) -> str:
+    return getattr(exc, "strerror", None) or str(exc)

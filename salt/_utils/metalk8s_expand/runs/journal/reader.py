@@ -15,7 +15,7 @@ from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.errors import DeadlineError, UnreachableError
 from metalk8s_expand.platform.hints import RUNNER_PREFIX, Command, Hint
 from metalk8s_expand.platform.kubernetes.client import Kube, LeaseClient
-from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.kubernetes.objects import get_name
 from metalk8s_expand.platform.problems import MessageList, Problem, label_with_node, to_problem
 from metalk8s_expand.runs.journal import record as journal_record
 from metalk8s_expand.runs.journal.record import NAME, NAMESPACE, JournalRecord

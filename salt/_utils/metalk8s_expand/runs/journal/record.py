@@ -16,8 +16,12 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
-from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_name, get_uid
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import (
+    SYSTEM_NAMESPACE,
+    NodeObject,
+    get_name,
+    get_uid,
+)
 from metalk8s_expand.platform.sanitize import sanitize_json
 from metalk8s_expand.runs.output.log_lines import LogLine, NodeUpdate
 from metalk8s_expand.runs.steps import StepName

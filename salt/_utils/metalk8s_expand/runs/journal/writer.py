@@ -23,8 +23,12 @@ from typing import Any, TypeVar
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, UnreachableError
 from metalk8s_expand.platform.hints import Hint
-from metalk8s_expand.platform.kubernetes.client import Kube, store_config_map
-from metalk8s_expand.platform.kubernetes.conflicts import TimeLimit, retry_on_conflict
+from metalk8s_expand.platform.kubernetes.client import (
+    Kube,
+    TimeLimit,
+    retry_on_conflict,
+    store_config_map,
+)
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.journal import record
 from metalk8s_expand.runs.journal.record import (

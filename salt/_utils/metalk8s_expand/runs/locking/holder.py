@@ -9,7 +9,7 @@ import secrets
 from datetime import datetime, timezone
 from pathlib import Path
 
-from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
+from metalk8s_expand.platform.kubernetes.objects import format_micro_time
 from metalk8s_expand.runs.locking.rules import Lease, LeaseHolder, RenewalWatch
 
 # Deciding from a single read of the Lease whether its holder is alive means comparing the clocks of

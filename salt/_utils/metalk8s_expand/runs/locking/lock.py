@@ -27,9 +27,8 @@ from metalk8s_expand.platform.errors import (
     UnreachableError,
 )
 from metalk8s_expand.platform.hints import Command, Hint, build_command
-from metalk8s_expand.platform.kubernetes.client import LeaseClient
-from metalk8s_expand.platform.kubernetes.conflicts import AttemptLimit, retry_on_conflict
-from metalk8s_expand.platform.kubernetes.metadata import (
+from metalk8s_expand.platform.kubernetes.client import AttemptLimit, LeaseClient, retry_on_conflict
+from metalk8s_expand.platform.kubernetes.objects import (
     LEASE_NAME,
     LEASE_NAMESPACE,
     format_micro_time,

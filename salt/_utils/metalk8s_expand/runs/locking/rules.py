@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from metalk8s_expand.platform.errors import LockedError
-from metalk8s_expand.platform.kubernetes.metadata import LEASE_NAME, LEASE_NAMESPACE
+from metalk8s_expand.platform.kubernetes.objects import LEASE_NAME, LEASE_NAMESPACE
 from metalk8s_expand.platform.sanitize import sanitize
 
 # A Lease as the API server returns it. It is written back whole, including fields we do not know.

@@ -12,8 +12,7 @@ from typing import Any, TypedDict, cast
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import ConflictError, DeadlineError
 from metalk8s_expand.platform.hints import Hint
-from metalk8s_expand.platform.kubernetes.client import LeaseClient
-from metalk8s_expand.platform.kubernetes.conflicts import AttemptLimit, retry_on_conflict
+from metalk8s_expand.platform.kubernetes.client import AttemptLimit, LeaseClient, retry_on_conflict
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.locking import rules
 from metalk8s_expand.runs.locking.holder import HolderWatch, has_ended, is_alive

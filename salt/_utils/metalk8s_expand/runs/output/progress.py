@@ -27,7 +27,7 @@ from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.formatting import format_duration
 from metalk8s_expand.platform.console.launcher_form import adapt_text
 from metalk8s_expand.platform.hints import Message
-from metalk8s_expand.platform.salt_calls.terminal_logs import is_salt_run
+from metalk8s_expand.platform.salt_calls.terminal import is_salt_run
 from metalk8s_expand.platform.sanitize import escape_control_chars
 from metalk8s_expand.runs.journal.record import JournalRecord
 from metalk8s_expand.runs.locking.holder import format_run_id

@@ -10,8 +10,7 @@ from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.cordon import CORDON_TAINT, is_cordoned
 from metalk8s_expand.platform.console.formatting import format_count
-from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name, get_taints
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels, get_name, get_taints
 from metalk8s_expand.platform.sanitize import sanitize_json
 from metalk8s_expand.runs.reports.schema import ClusterStateData, MemberData, NodeStateData
 

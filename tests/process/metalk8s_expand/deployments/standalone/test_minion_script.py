@@ -20,8 +20,8 @@ import mock
 import pytest
 
 from metalk8s_expand.deployments.standalone import minion_script
-from metalk8s_expand.platform.ssh import command
-from metalk8s_expand.platform.ssh.scripts import parse_response
+from metalk8s_expand.platform.ssh import client
+from metalk8s_expand.platform.ssh.client import parse_response
 from tests import old_python
 from tests.fakes.artifact_store import ArtifactStore, Entry, tar_of
 
@@ -102,7 +102,7 @@ class Host:
             assert count == 1
         request = f"import json\nREQUEST = json.loads({json.dumps(self.request)!r})\n"
         done = subprocess.run(
-            [python, *command.PYTHON_OPTIONS, mode],
+            [python, *client.PYTHON_OPTIONS, mode],
             input=request + source,
             capture_output=True,
             text=True,

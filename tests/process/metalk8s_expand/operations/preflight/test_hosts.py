@@ -17,9 +17,8 @@ import mock
 import pytest
 import salt.config
 
-from metalk8s_expand.cluster.config.check_names import CHECK_NAMES
+from metalk8s_expand.cluster.config.preflight import CHECK_NAMES, Thresholds
 from metalk8s_expand.cluster.config.settings import Settings
-from metalk8s_expand.cluster.config.thresholds import Thresholds
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
@@ -32,7 +31,7 @@ from metalk8s_expand.operations.preflight.hosts import announce_hosts, gather_fa
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import PreflightError, UnreachableError
 from metalk8s_expand.platform.remote import host_facts
-from metalk8s_expand.platform.ssh import command, process
+from metalk8s_expand.platform.ssh import client, process
 from metalk8s_expand.platform.ssh.client import SshClient
 from metalk8s_expand.platform.ssh.target import Target
 from tests.ports import free_port
@@ -278,7 +277,7 @@ class TestProbeOutput:
         nodes = [node("silent"), node("good")]
         targets = [Target("silent", "127.0.0.1", silent_port), sshd.target("good")]
         settings = replace(NO_CHECKS, ssh_timeout=HANG_S)
-        with mock.patch.object(command, "MAX_BANNER_TIMEOUT_S", 5.0), does_not_hang():
+        with mock.patch.object(client, "MAX_BANNER_TIMEOUT_S", 5.0), does_not_hang():
             result = gather_facts_and_check_hosts(
                 SshClient(), nodes, settings, ClusterFacts(), targets, Clock()
             )

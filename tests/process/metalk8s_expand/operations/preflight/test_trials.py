@@ -15,14 +15,14 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.cluster.config.check_names import CHECK_NAMES
+from metalk8s_expand.cluster.config.preflight import CHECK_NAMES
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes.preparation import Preparation
 from metalk8s_expand.deployments.interface.host_profile import PackageSet
 from metalk8s_expand.operations.preflight import trials
 from metalk8s_expand.operations.preflight.checks.context import Endpoint
 from metalk8s_expand.operations.preflight.findings import Finding
-from metalk8s_expand.platform.ssh import file_copy
+from metalk8s_expand.platform.ssh import client
 from tests.old_python import python_3_6
 from tests.process.metalk8s_expand.conftest import Sshd
 from tests.process.metalk8s_expand.operations.preflight.test_hosts import echo_facts, run_preflight
@@ -108,7 +108,7 @@ def host(sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterato
     for name in ("bin", "master", "cache", "tmp", f"{PACKAGES.path}/metalk8s-scality-el8"):
         (tmp_path / name).mkdir(parents=True)
     (tmp_path / "bin/python3").symlink_to(python_3_6() or sys.executable)
-    monkeypatch.setattr(file_copy, "DIRECTORY", str(tmp_path / "tmp"))
+    monkeypatch.setattr(client, "DIRECTORY", str(tmp_path / "tmp"))
     handler = functools.partial(http.server.SimpleHTTPRequestHandler, directory=str(tmp_path))
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()

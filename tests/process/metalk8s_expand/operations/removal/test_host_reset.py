@@ -18,7 +18,7 @@ from metalk8s_expand.platform.errors import (
     ExpandError,
     UnreachableError,
 )
-from metalk8s_expand.platform.ssh import command
+from metalk8s_expand.platform.ssh import client
 from metalk8s_expand.platform.ssh.process import ProcessResult
 from tests.ports import free_port
 from tests.process.metalk8s_expand.conftest import Sshd
@@ -67,7 +67,7 @@ def test_script_without_output_reports_its_stderr(cluster: ClusterContext, sshd:
     with (
         mock.patch.object(host_reset, "build_target", lambda *_: sshd.target()),
         mock.patch.object(
-            command,
+            client,
             "run_python",
             lambda *_, **__: ProcessResult(1, "", "sudo: a password is required", 0.1),
         ),

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from metalk8s_expand.cluster.config.thresholds import Thresholds
+from metalk8s_expand.cluster.config.preflight import Thresholds
 from metalk8s_expand.operations.preflight.facts_request import build_request
 from tests.process.metalk8s_expand.platform.remote.test_host_facts import run_in_network_namespace
 from tests.unit.metalk8s_expand.operations.preflight.checks import hosts

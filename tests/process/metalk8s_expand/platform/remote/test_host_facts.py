@@ -14,15 +14,14 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.cluster.config.thresholds import Thresholds
+from metalk8s_expand.cluster.config.preflight import Thresholds
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.preflight import findings
 from metalk8s_expand.operations.preflight.checks.context import CheckContext, ClusterFacts, Endpoint
 from metalk8s_expand.operations.preflight.facts_request import build_request
 from metalk8s_expand.platform.remote import host_facts
-from metalk8s_expand.platform.ssh.command import PYTHON_OPTIONS
-from metalk8s_expand.platform.ssh.scripts import parse_response
+from metalk8s_expand.platform.ssh.client import PYTHON_OPTIONS, parse_response
 from tests.old_python import list_interpreters
 from tests.ports import free_port
 from tests.timing import GENEROUS_S, HANG_S, does_not_hang

@@ -12,8 +12,7 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.platform.remote import reset_host
-from metalk8s_expand.platform.ssh.command import PYTHON_OPTIONS
-from metalk8s_expand.platform.ssh.scripts import parse_response
+from metalk8s_expand.platform.ssh.client import PYTHON_OPTIONS, parse_response
 from tests.old_python import list_interpreters
 from tests.timing import GENEROUS_S
 from tests.unit.metalk8s_expand.platform.remote import test_reset_host as unit_tests

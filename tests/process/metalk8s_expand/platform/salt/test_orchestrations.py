@@ -14,7 +14,7 @@ import mock
 import pytest
 
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.salt.job_cache import ensure_space
+from metalk8s_expand.platform.salt.capacity import ensure_space
 from metalk8s_expand.platform.salt.salt_ssh import ensure_roster_file
 
 ROOT = Path(__file__).resolve().parents[5]
@@ -22,7 +22,7 @@ ROOT = Path(__file__).resolve().parents[5]
 START = """
 import json, sys, time
 import salt.config
-from metalk8s_expand.platform.salt.states.orchestrations import Orchestrations
+from metalk8s_expand.platform.salt.orchestrations import Orchestrations
 opts = salt.config.master_config(sys.argv[1])
 jobs = Orchestrations(opts, declared=int(sys.argv[2]))
 job = jobs.generate_job_id()

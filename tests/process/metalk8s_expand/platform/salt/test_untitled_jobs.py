@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import mock
 import pytest
 
-from metalk8s_expand.platform.salt import running_jobs, untitled_jobs
+from metalk8s_expand.platform.salt import running_jobs
 
 
 @pytest.mark.parametrize(("salt_version", "is_listed"), [((3002, 9), True), ((3006, 28), False)])
@@ -28,7 +28,7 @@ def test_detached_process_counts_as_an_orchestration_on_salt_3002(
             )
             process.stdout.readline()
         stack.enter_context(mock.patch("salt.version.__version_info__", salt_version))
-        stack.enter_context(mock.patch.object(untitled_jobs, "MIN_AGE_S", -10))
+        stack.enter_context(mock.patch.object(running_jobs, "MIN_AGE_S", -10))
 
         runners = running_jobs.list_runners({"cachedir": str(tmp_path)})
 

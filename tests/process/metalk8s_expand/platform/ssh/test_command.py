@@ -13,19 +13,19 @@ import mock
 import pytest
 
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.ssh import command, diagnosis, process
+from metalk8s_expand.platform.ssh import client, diagnosis, process
 from metalk8s_expand.platform.ssh.failures import CAUSES_IN_SSHD_LOG
 from metalk8s_expand.platform.ssh.target import Target
 from tests.ports import free_port
 from tests.process.metalk8s_expand.conftest import Sshd
 from tests.timing import GENEROUS_S, does_not_hang
 
-run = partial(command.run, timeout=GENEROUS_S)
+run = partial(client.run, timeout=GENEROUS_S)
 
 
 def refused(target: Target, timeout: float = GENEROUS_S) -> UnreachableError:
     with pytest.raises(UnreachableError) as error:
-        command.run(target, ["true"], timeout=timeout)
+        client.run(target, ["true"], timeout=timeout)
     assert error.value.node == target.name
     assert error.value.hint
     assert bool(error.value.log) == (error.value.cause in CAUSES_IN_SSHD_LOG)
@@ -80,7 +80,7 @@ def test_the_key_is_refused(sshd: Sshd, tmp_path: Path) -> None:
 def test_unresponsive_host_fails_within_timeout(silent_port: int) -> None:
     with (
         # The diagnosis starts `ssh -G`, which must not time out on a busy machine.
-        mock.patch.object(command, "DIAGNOSIS_TIMEOUT_S", GENEROUS_S),
+        mock.patch.object(client, "DIAGNOSIS_TIMEOUT_S", GENEROUS_S),
         mock.patch.object(process, "run_program", wraps=process.run_program) as run_program,
         mock.patch.object(diagnosis, "probe_port", wraps=diagnosis.probe_port) as probe_port,
     ):
@@ -89,15 +89,13 @@ def test_unresponsive_host_fails_within_timeout(silent_port: int) -> None:
     # Only one login and one probe wait for the host, each with a short timeout.
     logins = [call for call in run_program.call_args_list if "-G" not in call.args[0]]
     assert [call.args[2] for call in logins] == [1.0]
-    assert [call.args[3] for call in probe_port.call_args_list] == [command.MIN_PROBE_TIMEOUT_S]
+    assert [call.args[3] for call in probe_port.call_args_list] == [client.MIN_PROBE_TIMEOUT_S]
 
 
 def test_command_that_hangs_after_login_times_out(sshd: Sshd) -> None:
     with (
         # The diagnosis connects again, and must not mistake a slow sshd for a silent one.
-        mock.patch.multiple(
-            command, DIAGNOSIS_TIMEOUT_S=GENEROUS_S, MIN_PROBE_TIMEOUT_S=GENEROUS_S
-        ),
+        mock.patch.multiple(client, DIAGNOSIS_TIMEOUT_S=GENEROUS_S, MIN_PROBE_TIMEOUT_S=GENEROUS_S),
         does_not_hang(),
         pytest.raises(UnreachableError, match="did not finish within 2 s"),
     ):

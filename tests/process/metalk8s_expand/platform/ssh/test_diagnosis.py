@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.ssh import command
+from metalk8s_expand.platform.ssh import client
 from metalk8s_expand.platform.ssh.diagnosis import LoginDiagnoser, build_error
 from metalk8s_expand.platform.ssh.failures import SSHFailure
 from metalk8s_expand.platform.ssh.process import TimeBudget
@@ -62,6 +62,6 @@ def test_network_that_drops_large_packets_is_named() -> None:
         threading.Thread(target=serve, daemon=True).start()
         target = Target("w-1", "127.0.0.1", server.getsockname()[1])
         with pytest.raises(UnreachableError) as error:
-            command.run(target, ["true"], timeout=3)
+            client.run(target, ["true"], timeout=3)
     assert error.value.cause == "key-exchange-time-out"
     assert "MTU" in str(error.value.hint)

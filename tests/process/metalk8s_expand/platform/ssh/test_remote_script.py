@@ -9,7 +9,7 @@ from pathlib import Path
 import mock
 import pytest
 
-from metalk8s_expand.platform.ssh import command
+from metalk8s_expand.platform.ssh import client
 from tests.old_python import list_interpreters
 from tests.process.metalk8s_expand.conftest import Sshd
 from tests.timing import GENEROUS_S
@@ -42,14 +42,14 @@ def recorder(name: str) -> str:
 def test_python_is_the_one_of_the_platform_when_python3_is_missing_or_older(
     tmp_path: Path, ordinary: str | None, platform: str | None, selected: str
 ) -> None:
-    with mock.patch.object(command, "PLATFORM_PYTHON", str(tmp_path / "platform-python")):
+    with mock.patch.object(client, "PLATFORM_PYTHON", str(tmp_path / "platform-python")):
         (tmp_path / "bin").mkdir()
         if ordinary:
             executable(tmp_path / "bin" / "python3", ordinary)
         if platform:
             executable(tmp_path / "platform-python", platform)
         done = subprocess.run(
-            ["/bin/sh", "-c", command.build_python_launcher(sudo=False), "sh", '{"a": "b c"}'],
+            ["/bin/sh", "-c", client.build_python_launcher(sudo=False), "sh", '{"a": "b c"}'],
             capture_output=True,
             text=True,
             env={"PATH": str(tmp_path / "bin")},
@@ -66,7 +66,7 @@ def test_sudo_runs_python_only(tmp_path: Path, is_permitted: bool) -> None:
     executable(tmp_path / "sudo", f'#!/bin/sh\n{answer}\necho "sudo $@"\n')
     executable(tmp_path / "python3", "#!/bin/sh\n")
     done = subprocess.run(
-        ["/bin/sh", "-c", command.build_python_launcher(sudo=True), "sh", "argument"],
+        ["/bin/sh", "-c", client.build_python_launcher(sudo=True), "sh", "argument"],
         capture_output=True,
         text=True,
         env={"PATH": f"{tmp_path}:{os.defpath}"},
@@ -79,14 +79,14 @@ def test_sudo_runs_python_only(tmp_path: Path, is_permitted: bool) -> None:
 
 @pytest.mark.parametrize("sudo", [False, True])
 def test_every_login_shell_passes_the_line_on(sudo: bool) -> None:
-    assert not set("'!\n\\") & set(command.build_python_launcher(sudo))
+    assert not set("'!\n\\") & set(client.build_python_launcher(sudo))
 
 
 @pytest.mark.parametrize("python", list_interpreters())
 def test_script_runs_over_ssh_on_every_python(sshd: Sshd, tmp_path: Path, python: str) -> None:
     (tmp_path / "python3").symlink_to(python)
     sshd.force(f'PATH={tmp_path}:$PATH; export PATH; eval "$SSH_ORIGINAL_COMMAND"')
-    answer = command.run_python(sshd.target(), SCRIPT, '{"a": 1}', 20)
+    answer = client.run_python(sshd.target(), SCRIPT, '{"a": 1}', 20)
     version = subprocess.run(
         [python, "-c", "import sys; print(list(sys.version_info[:2]))"],
         capture_output=True,

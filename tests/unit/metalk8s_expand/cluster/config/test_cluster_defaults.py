@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.cluster.config import cluster_values, settings
-from metalk8s_expand.cluster.config.cluster_defaults import (
+from metalk8s_expand.cluster.config.cluster_values import ClusterConfiguration, SourcedValue
+from metalk8s_expand.cluster.config.settings import (
     complete_settings,
     find_contradictions,
     list_declared_values,
 )
-from metalk8s_expand.cluster.config.cluster_values import ClusterConfiguration, SourcedValue
 from metalk8s_expand.platform.errors import SettingsError
 
 FILE = "/etc/metalk8s/bootstrap.yaml"

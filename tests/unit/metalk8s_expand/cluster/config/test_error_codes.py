@@ -7,8 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from metalk8s_expand.cluster.config import settings
-from metalk8s_expand.cluster.config.arguments import parse_seconds, validate_flags
-from metalk8s_expand.cluster.config.selection import parse_selection
+from metalk8s_expand.cluster.config.arguments import parse_seconds, parse_selection, validate_flags
 from metalk8s_expand.deployments.metalk8s.address_families import ensure_families_supported
 from metalk8s_expand.platform.errors import SettingsError
 from tests.fakes.runner import PILLAR

@@ -10,8 +10,9 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.cluster.config import selection, settings
-from metalk8s_expand.cluster.config.selection import MAX_LISTED_NODES, Selection
+from metalk8s_expand.cluster.config import arguments as selection
+from metalk8s_expand.cluster.config import settings
+from metalk8s_expand.cluster.config.arguments import MAX_LISTED_NODES, Selection
 from metalk8s_expand.platform.errors import SettingsError
 
 NODES = {

@@ -16,12 +16,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from metalk8s_expand.cluster.config import settings
-from metalk8s_expand.cluster.config.cluster_defaults import fill_defaults
 from metalk8s_expand.cluster.config.cluster_values import (
     VERSION,
     ClusterConfiguration,
     SourcedValue,
 )
+from metalk8s_expand.cluster.config.settings import fill_defaults
 from metalk8s_expand.cluster.nodes.roles import PROFILES, Taint, build_taints
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
 from metalk8s_expand.platform.errors import SettingsError

@@ -11,9 +11,8 @@ import jsonschema
 import pytest
 import yaml
 
-from metalk8s_expand.cluster.config import thresholds
-from metalk8s_expand.cluster.config.check_names import CHECK_NAMES
-from metalk8s_expand.cluster.config.thresholds import RANGES, Thresholds, get_largest
+from metalk8s_expand.cluster.config import preflight
+from metalk8s_expand.cluster.config.preflight import CHECK_NAMES, RANGES, Thresholds, get_largest
 from metalk8s_expand.cluster.nodes.roles import DECLARABLE
 from metalk8s_expand.platform.parsing.reader import Problems, Reader
 
@@ -29,7 +28,7 @@ SCHEMA = jsonschema.Draft202012Validator(
 
 def read(value: object) -> tuple[Thresholds, Problems]:
     problems: Problems = []
-    return thresholds.parse_thresholds(Reader(value, PATH, problems)), problems
+    return preflight.parse_thresholds(Reader(value, PATH, problems)), problems
 
 
 def is_valid(value: object) -> bool:

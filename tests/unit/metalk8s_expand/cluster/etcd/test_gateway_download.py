@@ -15,9 +15,9 @@ from typing import Any, ClassVar
 import mock
 import pytest
 
+from metalk8s_expand.cluster.etcd import snapshots
 from metalk8s_expand.cluster.etcd.client import Credentials, Etcd
-from metalk8s_expand.cluster.etcd.snapshots import gateway_download
-from metalk8s_expand.cluster.etcd.snapshots.gateway_download import is_local
+from metalk8s_expand.cluster.etcd.snapshots import is_local
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import UnreachableError
 from tests.fakes import https_server
@@ -76,7 +76,7 @@ def received(pki: Path) -> Iterator[Callable[..., bytes]]:
     ) -> Any:
         kind.answer = staticmethod(answer)  # type: ignore[attr-defined]
         etcd = Etcd([url], credentials)
-        return into(gateway_download.download(etcd, url, timeout, clock or Clock()))
+        return into(snapshots.download(etcd, url, timeout, clock or Clock()))
 
     yield receive
     server.shutdown()
@@ -171,7 +171,7 @@ def test_something_else(received: Callable[..., bytes], text: bytes) -> None:
 
 
 def test_endless_line_is_not_buffered(received: Callable[..., bytes]) -> None:
-    with mock.patch.object(gateway_download, "_MAX_LINE_BYTES", 100_000):
+    with mock.patch.object(snapshots, "_MAX_LINE_BYTES", 100_000):
 
         def answer(handler: Handler) -> None:
             handler.start()
@@ -193,7 +193,7 @@ def test_member_that_stops_sending_is_unreachable(received: Callable[..., bytes]
 
     try:
         with (
-            mock.patch.object(gateway_download, "READ_TIMEOUT_S", 1.0),
+            mock.patch.object(snapshots, "READ_TIMEOUT_S", 1.0),
             does_not_hang(),
             pytest.raises(UnreachableError, match="timed out"),
         ):

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from metalk8s_expand.cluster.etcd import snapshot_policy
 from metalk8s_expand.cluster.etcd.members import Member
-from metalk8s_expand.cluster.etcd.snapshots import snapshot_policy
 
 CLUSTER = 0xABC
 

@@ -22,7 +22,7 @@ from metalk8s_expand.cluster.nodes.cordon import (
 from metalk8s_expand.cluster.nodes.manifest import Change, OwnedFields
 from metalk8s_expand.cluster.nodes.roles import PROFILES, Taint
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
-from metalk8s_expand.platform.kubernetes.metadata import FIELD_MANAGER
+from metalk8s_expand.platform.kubernetes.objects import FIELD_MANAGER
 
 GOLDEN = Path(__file__).parent / "golden"
 ROLE = "node-role.kubernetes.io/"

@@ -20,9 +20,9 @@ from metalk8s_expand.operations.expansion.planning.minion_checks import (
 )
 from metalk8s_expand.platform.errors import SettingsError, UnreachableError
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH
-from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
+from metalk8s_expand.platform.kubernetes.objects import format_micro_time
+from metalk8s_expand.platform.salt import orchestrations
 from metalk8s_expand.platform.salt.salt_ssh import SaltSsh
-from metalk8s_expand.platform.salt.states import orchestrations
 from metalk8s_expand.runs.journal.record import DepartedHost
 from metalk8s_expand.runs.reports.current_notes import PROXY_RESTART_CODE
 from tests.fakes import journal

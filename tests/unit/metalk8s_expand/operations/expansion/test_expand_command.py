@@ -17,10 +17,10 @@ import salt.pillar
 
 from metalk8s_expand.cluster import etcd_snapshot
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.etcd import snapshot_files as snapshot_directory
+from metalk8s_expand.cluster.etcd import snapshots as snapshots_backup
 from metalk8s_expand.cluster.etcd.client import Etcd, MemberList
-from metalk8s_expand.cluster.etcd.snapshots import backup as snapshots_backup
-from metalk8s_expand.cluster.etcd.snapshots import directory as snapshot_directory
-from metalk8s_expand.cluster.etcd.snapshots.directory import SnapshotDirectory
+from metalk8s_expand.cluster.etcd.snapshot_files import SnapshotDirectory
 from metalk8s_expand.operations.expansion import workflow
 from metalk8s_expand.platform import tcp
 from metalk8s_expand.platform.errors import (

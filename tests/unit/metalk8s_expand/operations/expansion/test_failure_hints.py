@@ -11,7 +11,7 @@ from metalk8s_expand.operations.expansion.deploy.failure_hints import explain_fa
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.problems import to_problem
-from metalk8s_expand.platform.salt.states import orchestration_result
+from metalk8s_expand.platform.salt import orchestration_result
 
 
 def read_hint(result):

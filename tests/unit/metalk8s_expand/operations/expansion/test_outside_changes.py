@@ -4,7 +4,7 @@ import pytest
 from salt.config import DEFAULT_MASTER_OPTS
 from salt.utils.minions import CkMinions
 
-from metalk8s_expand.platform.salt.states.no_op_states import OVERRIDES_KEY
+from metalk8s_expand.platform.salt.no_op_states import OVERRIDES_KEY
 from tests.results import error_of
 from tests.simulation.cluster import Cluster
 

@@ -18,7 +18,7 @@ from metalk8s_expand.deployments.metalk8s.adjustments import inspection
 from metalk8s_expand.deployments.metalk8s.installer import INSTALLER
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.salt import capacity
-from metalk8s_expand.platform.salt.states.no_op_states import OVERRIDES_KEY
+from metalk8s_expand.platform.salt.no_op_states import OVERRIDES_KEY
 from metalk8s_expand.runs.journal.reader import read_journal
 from tests.extension import ROOT
 from tests.results import read_deployment

@@ -4,7 +4,7 @@ import mock
 import pytest
 
 from metalk8s_expand.operations.expansion.host_watch import UNRESPONSIVE_MINION
-from metalk8s_expand.platform.salt.states.orchestration_result import NO_RESPONSE
+from metalk8s_expand.platform.salt.orchestration_result import NO_RESPONSE
 from metalk8s_expand.runs.output.progress import Progress
 from tests.simulation.machines import ETCD, MINION
 

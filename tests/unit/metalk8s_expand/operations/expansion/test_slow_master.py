@@ -6,7 +6,7 @@ from salt.exceptions import SaltClientError
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.platform.salt import minions
-from metalk8s_expand.platform.salt.states.no_op_states import OVERRIDES_KEY
+from metalk8s_expand.platform.salt.no_op_states import OVERRIDES_KEY
 from metalk8s_expand.runs.journal.reader import read_journal
 from tests.results import error_of
 from tests.simulation.cluster import SPARE_ADDRESS, Cluster

@@ -23,7 +23,7 @@ from metalk8s_expand.platform.errors import (
     SettingsError,
     UnreachableError,
 )
-from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
+from metalk8s_expand.platform.kubernetes.objects import format_micro_time
 from metalk8s_expand.runs.steps import PlannedStep
 from tests.fakes.clock import FakeClock
 from tests.fakes.kube import FakeKube, down

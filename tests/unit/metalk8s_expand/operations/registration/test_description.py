@@ -15,7 +15,7 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
-from metalk8s_expand.cluster.config import selection, settings
+from metalk8s_expand.cluster.config import arguments, settings
 from metalk8s_expand.cluster.config.node_entry import NodeDefaults
 from metalk8s_expand.cluster.nodes import manifest, roles
 from metalk8s_expand.cluster.nodes.manifest import OwnedFields
@@ -354,7 +354,7 @@ def test_cluster_without_nodes_has_empty_declaration() -> None:
     ("nodes", "wanted"), [(None, ["a-1", "a-2", "b-1"]), ("a-*", ["a-1", "a-2"]), ("b-1,a-1", ["a-1", "b-1"])]
 )  # fmt: skip
 def test_names_and_globs_choose_nodes(nodes: Any, wanted: list[str]) -> None:
-    assert select_names(selection.parse_selection(nodes), ["a-1", "a-2", "b-1"]) == wanted
+    assert select_names(arguments.parse_selection(nodes), ["a-1", "a-2", "b-1"]) == wanted
 
 
 @pytest.mark.parametrize(
@@ -362,6 +362,6 @@ def test_names_and_globs_choose_nodes(nodes: Any, wanted: list[str]) -> None:
 )
 def test_names_of_no_node_are_rejected(nodes: str, words: str) -> None:
     with pytest.raises(SettingsError) as caught:
-        select_names(selection.parse_selection(nodes), ["a-1"])
+        select_names(arguments.parse_selection(nodes), ["a-1"])
     [problem] = caught.value.problems
     assert words in str(problem)

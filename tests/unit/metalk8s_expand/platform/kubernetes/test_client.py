@@ -23,7 +23,7 @@ from metalk8s_expand.platform.kubernetes import api as kubernetes_api
 from metalk8s_expand.platform.kubernetes import retries
 from metalk8s_expand.platform.kubernetes.api import PAGE_SIZE
 from metalk8s_expand.platform.kubernetes.client import Kube, explain_forbidden
-from metalk8s_expand.platform.kubernetes.metadata import FIELD_MANAGER
+from metalk8s_expand.platform.kubernetes.objects import FIELD_MANAGER
 from metalk8s_expand.runs.locking import rules
 from tests.fakes.clock import FakeClock
 from tests.ports import free_port

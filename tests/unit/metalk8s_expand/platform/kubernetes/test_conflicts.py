@@ -5,7 +5,7 @@ from unittest import mock
 import pytest
 
 from metalk8s_expand.platform.errors import ConflictError, UnreachableError
-from metalk8s_expand.platform.kubernetes.conflicts import AttemptLimit, TimeLimit, retry_on_conflict
+from metalk8s_expand.platform.kubernetes.client import AttemptLimit, TimeLimit, retry_on_conflict
 
 
 @pytest.mark.parametrize(

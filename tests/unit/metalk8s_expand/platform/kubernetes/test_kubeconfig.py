@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.kubernetes.kubeconfig import (
+from metalk8s_expand.platform.kubernetes.client import (
     EXTENSION_OPTION,
     SALT_OPTION,
     Kubeconfig,

@@ -7,8 +7,7 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.platform.parsing import scalars
-from metalk8s_expand.platform.parsing.reader import Problems, Reader
-from metalk8s_expand.platform.parsing.suggestions import suggest
+from metalk8s_expand.platform.parsing.reader import Problems, Reader, suggest
 
 
 def paths(problems: Problems) -> list[str]:

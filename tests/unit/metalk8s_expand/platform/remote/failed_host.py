@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.platform.remote import read_logs
-from metalk8s_expand.platform.ssh import command
-from metalk8s_expand.platform.ssh.scripts import parse_response
+from metalk8s_expand.platform.ssh import client
+from metalk8s_expand.platform.ssh.client import parse_response
 
 RECORDED = Path(__file__).parent / "recorded"
 SOURCE = Path(read_logs.__file__).read_text(encoding="utf-8")
@@ -59,7 +59,7 @@ class FailedHost:
         }
         argument = json.dumps({"node": "cp-2", "sources": sources, **request})
         process = subprocess.run(
-            [python, *command.PYTHON_OPTIONS, argument],
+            [python, *client.PYTHON_OPTIONS, argument],
             input=SOURCE,
             capture_output=True,
             text=True,

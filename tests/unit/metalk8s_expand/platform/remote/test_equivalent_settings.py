@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from metalk8s_expand.cluster.config.thresholds import Thresholds
+from metalk8s_expand.cluster.config.preflight import Thresholds
 from metalk8s_expand.operations.preflight.checks.context import CheckContext
 from metalk8s_expand.operations.preflight.facts_request import build_request
 from metalk8s_expand.operations.preflight.findings import Finding

@@ -22,7 +22,7 @@ from metalk8s_expand.operations.preflight.checks.facts import FACTS_SCHEMA
 from metalk8s_expand.operations.preflight.facts_request import DEFAULT_REQUEST
 from metalk8s_expand.platform.parsing.schema import find_schema_error
 from metalk8s_expand.platform.remote import host_facts, reset_host
-from metalk8s_expand.platform.ssh.scripts import parse_response
+from metalk8s_expand.platform.ssh.client import parse_response
 from tests.fakes.clock import FakeClock
 from tests.ports import free_port
 from tests.timing import GENEROUS_S, HANG_S, does_not_hang

@@ -7,11 +7,7 @@ from typing import Any
 import pytest
 import yaml
 
-from metalk8s_expand.platform.kubernetes.kubeconfig import (
-    EXTENSION_OPTION,
-    Kubeconfig,
-    find_kubeconfig,
-)
+from metalk8s_expand.platform.kubernetes.client import EXTENSION_OPTION, Kubeconfig, find_kubeconfig
 from metalk8s_expand.platform.salt.master import find_ignored_options, read_extension_options
 
 

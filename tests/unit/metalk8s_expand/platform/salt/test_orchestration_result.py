@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from metalk8s_expand.platform.problems import serialize_texts
-from metalk8s_expand.platform.salt.states import orchestration_result
+from metalk8s_expand.platform.salt import orchestration_result
 
 
 def state(number: int, name: str, result: bool | None = True, **more: Any) -> dict[str, Any]:

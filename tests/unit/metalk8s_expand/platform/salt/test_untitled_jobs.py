@@ -1,6 +1,6 @@
 """Find deployments from MetalK8s's UI on Salt 3002, whose processes have no titles."""
 
-from metalk8s_expand.platform.salt.untitled_jobs import ProcessInfo, select_jobs
+from metalk8s_expand.platform.salt.running_jobs import ProcessInfo, select_jobs
 
 COMMAND = ("/usr/libexec/platform-python", "-s", "/usr/bin/salt-master")
 MASTER = ProcessInfo(10, 0, 10, 9000, COMMAND)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 import mock
 import pytest
 
-from metalk8s_expand.platform.ssh import port_probe
+from metalk8s_expand.platform.ssh import diagnosis
 from tests.ports import free_port
 from tests.timing import GENEROUS_S, HANG_S, does_not_hang
 
@@ -43,7 +43,7 @@ def speaking() -> Iterator[Listener]:
 
 @pytest.mark.parametrize("words", [b"SSH-2.0-x\r\n", b"Welcome\r\nto this\r\nSSH-2.0-x\r\n"])
 def test_a_banner(speaking: Listener, words: bytes) -> None:
-    assert port_probe.probe_port("127.0.0.1", speaking(words), "any", GENEROUS_S) is None
+    assert diagnosis.probe_port("127.0.0.1", speaking(words), "any", GENEROUS_S) is None
 
 
 @pytest.mark.parametrize(
@@ -57,7 +57,7 @@ def test_a_banner(speaking: Listener, words: bytes) -> None:
 @pytest.mark.heavy
 def test_no_banner(speaking: Listener, words: bytes, timeout: float, cause: str) -> None:
     with does_not_hang():
-        failure = port_probe.probe_port("127.0.0.1", speaking(words), "any", timeout)
+        failure = diagnosis.probe_port("127.0.0.1", speaking(words), "any", timeout)
     assert failure is not None
     assert failure.cause == cause
 
@@ -68,7 +68,7 @@ def test_every_address_of_a_name_is_tried(speaking: Listener) -> None:
     with mock.patch.object(
         socket, "getaddrinfo", lambda *_: [(family, 1, 6, "", address) for family, address in found]
     ):
-        assert port_probe.probe_port("two", port, "any", GENEROUS_S) is None
+        assert diagnosis.probe_port("two", port, "any", GENEROUS_S) is None
 
 
 @pytest.mark.heavy
@@ -77,20 +77,20 @@ def test_failure_that_got_farthest_is_reported(silent_port: int) -> None:
     with mock.patch.object(
         socket, "getaddrinfo", lambda *_: [(socket.AF_INET, 1, 6, "", address) for address in found]
     ):
-        failure = port_probe.probe_port("two", silent_port, "any", 1)
+        failure = diagnosis.probe_port("two", silent_port, "any", 1)
         assert failure is not None
         assert failure.cause == "banner-time-out"
 
 
 def test_the_family_is_that_of_openssh() -> None:
-    failure = port_probe.probe_port("127.0.0.1", 22, "inet6", 10)
+    failure = diagnosis.probe_port("127.0.0.1", 22, "inet6", 10)
     assert failure is not None
     assert failure.cause == "name-does-not-resolve"
 
 
 @pytest.mark.parametrize("host", ["", "a" * 64 + ".invalid", "ä" * 300])
 def test_invalid_name_does_not_resolve(host: str) -> None:
-    failure = port_probe.probe_port(host or "no such name.invalid", 22, "any", GENEROUS_S)
+    failure = diagnosis.probe_port(host or "no such name.invalid", 22, "any", GENEROUS_S)
     assert failure is not None
     assert failure.cause == "name-does-not-resolve"
 
@@ -101,7 +101,7 @@ def test_hanging_resolver_times_out() -> None:
         mock.patch.object(socket, "getaddrinfo", lambda *_: released.wait(HANG_S) and []),
         does_not_hang(),
     ):
-        failure = port_probe.probe_port("host.example", 22, "any", 0.2)
+        failure = diagnosis.probe_port("host.example", 22, "any", 0.2)
     released.set()
     assert failure is not None
     assert "timed out" in failure.message

@@ -31,11 +31,11 @@ from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
 from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_name
+from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE, get_name
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import saltenv
 from metalk8s_expand.platform.salt.file_server import FileServer
-from metalk8s_expand.platform.salt.states.sls_renderer import SlsRenderer, open_renderer
+from metalk8s_expand.platform.salt.sls_renderer import SlsRenderer, open_renderer
 from metalk8s_expand.platform.sanitize import sanitize
 
 log = logging.getLogger(__name__)

@@ -10,8 +10,7 @@ from metalk8s_expand.platform.clock import Clock, Task, Wait, poll_problems
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_name
-from metalk8s_expand.platform.kubernetes.types import PodObject
+from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE, PodObject, get_name
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 

@@ -6,12 +6,12 @@ from collections.abc import Iterable
 
 from metalk8s_expand.cluster.nodes.selectors import list_blocking_taints, selects_node
 from metalk8s_expand.cluster.nodes.termination import is_terminating
-from metalk8s_expand.platform.kubernetes.metadata import get_name
-from metalk8s_expand.platform.kubernetes.types import (
+from metalk8s_expand.platform.kubernetes.objects import (
     DaemonSetObject,
     NodeObject,
     PodObject,
     PodSpec,
+    get_name,
 )
 
 # The DaemonSet controller adds tolerations for these taints to each of its Pods.

@@ -15,9 +15,8 @@ from metalk8s_expand.deployments.interface.traits import FailureRule
 from metalk8s_expand.platform import dnf_messages
 from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.problems import Problem
-from metalk8s_expand.platform.salt import blackout
-from metalk8s_expand.platform.salt.states import orchestration_result
-from metalk8s_expand.platform.salt.states.orchestration_result import Failure
+from metalk8s_expand.platform.salt import blackout, orchestration_result
+from metalk8s_expand.platform.salt.orchestration_result import Failure
 
 NO_RESPONSE_PATTERN = (
     r"failed to respond after \d+ retries|Minion did not return|No minions (responded|returned)"

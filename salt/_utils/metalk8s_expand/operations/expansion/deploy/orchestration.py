@@ -34,8 +34,8 @@ from metalk8s_expand.platform.errors import (
 )
 from metalk8s_expand.platform.hints import Command, Hint, join_hints
 from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
+from metalk8s_expand.platform.salt import orchestration_result
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
-from metalk8s_expand.platform.salt.states import orchestration_result
 from metalk8s_expand.runs.orphaned_jobs import JobWatch, kill_orchestration
 from metalk8s_expand.runs.output.events import StepState
 from metalk8s_expand.runs.output.wait_notice import WaitNotice

@@ -22,7 +22,7 @@ from metalk8s_expand.operations.expansion.step_table import (
 )
 from metalk8s_expand.operations.registration.blockers import find_blocker
 from metalk8s_expand.operations.registration.evictions import ListPods, SchedulingChange
-from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject
 from metalk8s_expand.runs.steps import PlannedStep, select_steps
 
 

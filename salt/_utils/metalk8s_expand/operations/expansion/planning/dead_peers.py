@@ -10,7 +10,7 @@ from metalk8s_expand.deployments.health.pod_network import PodNetworkStatus
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan
 from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.runs.reports.current_notes import DEAD_PEERS_CODE
 

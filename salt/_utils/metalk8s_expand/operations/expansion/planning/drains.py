@@ -16,7 +16,7 @@ from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.errors import ConflictError, ExpandError
 from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject
 from metalk8s_expand.runs.options import RunOptions
 from metalk8s_expand.runs.plans import build_rejection
 from metalk8s_expand.runs.steps import StepName

@@ -15,8 +15,7 @@ from metalk8s_expand.operations.expansion.planning.repair_rules import KUBELET_K
 from metalk8s_expand.operations.preflight.hosts import find_missing_files
 from metalk8s_expand.operations.registration.blockers import format_replacement
 from metalk8s_expand.platform.hints import Hint, build_command
-from metalk8s_expand.platform.kubernetes.metadata import get_name
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_name
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.journal.record import JournalRecord
 

@@ -28,11 +28,11 @@ from metalk8s_expand.operations.preflight.hosts import find_missing_files
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Text
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.salt import orchestration_result
 from metalk8s_expand.platform.salt.blackout import BLACKOUT_CODE, advise_on_blackout
 from metalk8s_expand.platform.salt.minions import Silence, find_unreachable_minions
-from metalk8s_expand.platform.salt.states import orchestration_result
 from metalk8s_expand.runs.journal.record import JournalRecord
 
 log = logging.getLogger(__name__)

@@ -41,7 +41,7 @@ from metalk8s_expand.operations.registration.blockers import REDEPLOY_REQUIRED_C
 from metalk8s_expand.operations.registration.evictions import SchedulingChange
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, SettingsError
 from metalk8s_expand.platform.hints import Command, Hint, Text, build_command, serialize_commands
-from metalk8s_expand.platform.kubernetes.types import PodObject
+from metalk8s_expand.platform.kubernetes.objects import PodObject
 from metalk8s_expand.platform.problems import Problem, serialize_texts, to_problem
 from metalk8s_expand.runs.options import DRAIN_TIMEOUT_S
 from metalk8s_expand.runs.plans import (

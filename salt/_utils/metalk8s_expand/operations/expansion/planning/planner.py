@@ -44,7 +44,7 @@ from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import raise_if_error
 from metalk8s_expand.platform.hints import Hint, Text, build_command
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.runs.journal.reader import read_journal

@@ -9,7 +9,7 @@ from typing import NamedTuple, cast
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.etcd.snapshots.backup import predict_failure
+from metalk8s_expand.cluster.etcd.snapshots import predict_failure
 from metalk8s_expand.cluster.hosts import unverified_hosts
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot, read_snapshot
 from metalk8s_expand.operations.expansion.options import ExpandOptions, build_expand_command

@@ -13,7 +13,7 @@ from metalk8s_expand.cluster.nodes.member_health import find_member
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.traits import Traits
 from metalk8s_expand.platform.hints import Command, Hint, Text, build_command
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject
 from metalk8s_expand.runs.journal.record import REMOVAL_STARTED
 
 # Every deployment writes these files.

@@ -11,7 +11,7 @@ from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_deployment
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.expansion.roles.withdrawal import find_served_roles
 from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis, RoleChange
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject
 from metalk8s_expand.runs.journal.record import JournalRecord, RoleAddition
 
 

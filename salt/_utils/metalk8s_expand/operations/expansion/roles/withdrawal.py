@@ -27,8 +27,7 @@ from metalk8s_expand.operations.registration.evictions import SchedulingChange
 from metalk8s_expand.platform.clock import Task, Wait, retry
 from metalk8s_expand.platform.errors import QuorumError, UnreachableError
 from metalk8s_expand.platform.hints import Hint, Text, join_hints
-from metalk8s_expand.platform.kubernetes.metadata import get_labels
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.record import RoleAddition
 

@@ -23,7 +23,7 @@ from metalk8s_expand.platform.clock import Pending, Wait, retry_until
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeadlineError, DeployError, ExpandError, StoppedError
 from metalk8s_expand.platform.problems import to_problem
-from metalk8s_expand.platform.salt.states.orchestration_result import truncate_failures
+from metalk8s_expand.platform.salt.orchestration_result import truncate_failures
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.output.wait_notice import MAX_PROBLEM_LENGTH
 from metalk8s_expand.runs.reports.phases import PhaseName

@@ -18,7 +18,7 @@ from metalk8s_expand.operations.expansion.verify.recovery import POLL_INTERVAL_S
 from metalk8s_expand.platform.clock import Wait, wait_until
 from metalk8s_expand.platform.errors import ConflictError, DeadlineError, DeployError, ExpandError
 from metalk8s_expand.platform.hints import Hint
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.blackout import BLACKOUT_CODE, advise_on_blackout
 from metalk8s_expand.platform.salt.minions import Silence, find_unreachable_minions

@@ -14,10 +14,15 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TypeVar
 
-from metalk8s_expand.cluster.config.check_names import CheckName
-from metalk8s_expand.cluster.config.thresholds import Thresholds
-from metalk8s_expand.cluster.hosts.observation import HostInventory, HostReport
-from metalk8s_expand.cluster.hosts.verdict import NAMED, ExpectedHost, Identity, identify
+from metalk8s_expand.cluster.config.preflight import CheckName, Thresholds
+from metalk8s_expand.cluster.hosts.verdict import (
+    NAMED,
+    ExpectedHost,
+    HostInventory,
+    HostReport,
+    Identity,
+    identify,
+)
 from metalk8s_expand.cluster.nodes.address_conflicts import ConflictingNode
 from metalk8s_expand.cluster.nodes.preparation import Preparation
 from metalk8s_expand.cluster.nodes.spec import NodeSpec

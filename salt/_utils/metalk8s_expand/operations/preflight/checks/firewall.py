@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice, product
 
-from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.cluster.config.preflight import CheckName
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.operations.preflight.checks.context import (
     CheckContext,
@@ -32,7 +32,7 @@ from metalk8s_expand.operations.preflight.checks.packet_filter import (
     trace,
 )
 from metalk8s_expand.platform.hints import Command, Hint
-from metalk8s_expand.platform.kubernetes.ports import API_PORT, KUBELET_PORT
+from metalk8s_expand.platform.kubernetes.objects import API_PORT, KUBELET_PORT
 
 DNS_PORT = 53
 ANY_PORT = (1, 65_535)

@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Sequence
 from posixpath import dirname
 
-from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.cluster.config.preflight import CheckName
 from metalk8s_expand.cluster.hosts.verdict import Identity
 from metalk8s_expand.cluster.nodes import health, roles
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL

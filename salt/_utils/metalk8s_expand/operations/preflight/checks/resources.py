@@ -7,8 +7,7 @@ import re
 import shlex
 from collections.abc import Mapping, Sequence
 
-from metalk8s_expand.cluster.config.check_names import CheckName
-from metalk8s_expand.cluster.config.thresholds import get_largest
+from metalk8s_expand.cluster.config.preflight import CheckName, get_largest
 from metalk8s_expand.deployments.cluster_wide.known_profiles import ALL_PROFILES
 from metalk8s_expand.deployments.interface.host_profile import DiskUsage
 from metalk8s_expand.operations.preflight.checks.context import (
@@ -21,7 +20,7 @@ from metalk8s_expand.operations.preflight.checks.context import (
 )
 from metalk8s_expand.operations.preflight.checks.facts import DirectoryFacts
 from metalk8s_expand.platform.hints import Command, Hint
-from metalk8s_expand.platform.kubernetes import quantities
+from metalk8s_expand.platform.kubernetes import objects
 from metalk8s_expand.platform.parsing.schema import as_mapping
 
 CONTAINERD = "/var/lib/containerd"
@@ -221,7 +220,7 @@ def _parse_threshold(threshold: object, total: int) -> int:
     # For the kubelet, 100% turns a threshold off, so it does not match.
     if match := re.fullmatch(r"(\d{1,2}(?:\.\d+)?)%", str(threshold)):
         return math.ceil(total * float(match[1]) / 100)
-    return quantities.parse_resources({"free": str(threshold)})["free"] // 1000 if threshold else 0
+    return objects.parse_resources({"free": str(threshold)})["free"] // 1000 if threshold else 0
 
 
 @check(CheckName.FILESYSTEM)

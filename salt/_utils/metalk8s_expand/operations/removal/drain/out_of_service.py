@@ -13,9 +13,8 @@ from metalk8s_expand.operations.removal.drain import steps
 from metalk8s_expand.operations.removal.operation import Removal
 from metalk8s_expand.platform.clock import Task
 from metalk8s_expand.platform.console.formatting import format_count
-from metalk8s_expand.platform.kubernetes import conflicts
-from metalk8s_expand.platform.kubernetes.metadata import get_uid
-from metalk8s_expand.platform.kubernetes.types import PodObject
+from metalk8s_expand.platform.kubernetes import client
+from metalk8s_expand.platform.kubernetes.objects import PodObject, get_uid
 from metalk8s_expand.runs.drain import POLL_INTERVAL_S
 from metalk8s_expand.runs.output.step_messages import NOTHING_TO_DO
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
@@ -30,8 +29,8 @@ def mark_out_of_service(removal: Removal, step: StepName = StepName.OUT_OF_SERVI
     volumes = removal.batch.attachments.read().get(removal.name, [])
     if step is StepName.OUT_OF_SERVICE:
         _watch_workloads(removal)
-    limit = conflicts.TimeLimit(safety_checks.CHECK_TIMEOUT_S, removal.run.clock)
-    if not conflicts.retry_on_conflict(lambda: _add_taint(removal), limit):
+    limit = client.TimeLimit(safety_checks.CHECK_TIMEOUT_S, removal.run.clock)
+    if not client.retry_on_conflict(lambda: _add_taint(removal), limit):
         return NOTHING_TO_DO
     pod_count = yield from _delete_pods(removal, step)
     summary = f"{format_count(pod_count, 'Pod')} deleted"

@@ -7,8 +7,7 @@ from collections.abc import Sequence
 from metalk8s_expand.cluster.etcd.members import Member, format_peer_url
 from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.platform.kubernetes.metadata import get_name
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_name
 
 # etcd assigns this ID to no member.
 UNASSIGNED_ID = 0

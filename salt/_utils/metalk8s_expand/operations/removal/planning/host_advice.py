@@ -5,8 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Mapping
 
-from metalk8s_expand.cluster.hosts.observation import HostReport
-from metalk8s_expand.cluster.hosts.verdict import NODE_PORTS, Identity, Sign
+from metalk8s_expand.cluster.hosts.verdict import NODE_PORTS, HostReport, Identity, Sign
 from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory

@@ -16,7 +16,7 @@ import sys
 from pathlib import Path
 
 from metalk8s_expand.platform.remote import host_facts
-from metalk8s_expand.platform.ssh.scripts import parse_response
+from metalk8s_expand.platform.ssh.client import parse_response
 
 RECORDING = Path(__file__).with_suffix(".json")
 OPEN, BLOCKED, UNKNOWN = "open", "error", "unknown"

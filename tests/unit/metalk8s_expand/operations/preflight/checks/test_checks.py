@@ -11,8 +11,7 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.cluster.config.check_names import CHECK_NAMES, CheckName
-from metalk8s_expand.cluster.config.thresholds import Thresholds
+from metalk8s_expand.cluster.config.preflight import CHECK_NAMES, CheckName, Thresholds
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.operations.preflight import findings
 from metalk8s_expand.operations.preflight.checks import context as checks_context

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from metalk8s_expand.cluster.config.thresholds import Thresholds
+from metalk8s_expand.cluster.config.preflight import Thresholds
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.operations.preflight import findings
 from metalk8s_expand.operations.preflight.checks.context import Endpoint

@@ -8,7 +8,7 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.cluster.config.thresholds import Thresholds
+from metalk8s_expand.cluster.config.preflight import Thresholds
 from metalk8s_expand.cluster.nodes.address_conflicts import ConflictingNode
 from metalk8s_expand.operations.preflight import peer_ports
 from metalk8s_expand.operations.preflight.checks.context import (

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.cluster.config.thresholds import Thresholds
+from metalk8s_expand.cluster.config.preflight import Thresholds
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.host_profile import HostRequirements, RequiredPort

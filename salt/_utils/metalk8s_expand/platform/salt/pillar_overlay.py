@@ -12,13 +12,10 @@ from typing import Any
 
 from metalk8s_expand.pillar_guard.isolation import remove_guard
 from metalk8s_expand.platform.salt import cache
-from metalk8s_expand.platform.salt.pillar.compilation import (
-    PILLAR_KEY,
-    compile_pillar,
-    find_pillar_file,
-)
+from metalk8s_expand.platform.salt.pillar import PILLAR_KEY, compile_pillar, find_pillar_file
 
 log = logging.getLogger(__name__)
+
 
 # The stub files read their contents from this master option, by index. The stubs themselves never
 # change, so orchestrations for different nodes can use them concurrently.

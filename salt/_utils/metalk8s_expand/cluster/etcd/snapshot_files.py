@@ -1,24 +1,32 @@
-"""Store snapshot files in a directory."""
+"""Verify snapshot files, and store them in a directory."""
 
 from __future__ import annotations
 
+import hashlib
 import logging
 import os
 import stat
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, TypeVar
 
-from metalk8s_expand.cluster.etcd.snapshots import snapshot_policy
-from metalk8s_expand.cluster.etcd.snapshots.snapshot_policy import format_size
-from metalk8s_expand.cluster.etcd.snapshots.verification import CHUNK_BYTES
-from metalk8s_expand.platform.errors import PreflightError
+from metalk8s_expand.cluster.etcd import snapshot_policy
+from metalk8s_expand.cluster.etcd.snapshot_policy import format_size
+from metalk8s_expand.platform.errors import ConflictError, PreflightError
 from metalk8s_expand.platform.files import open_replacement
 from metalk8s_expand.platform.hints import Command, Hint, Text
 from metalk8s_expand.platform.sanitize import escape_control_chars
 
 log = logging.getLogger(__name__)
+
+
+HASH_BYTES = 32
+CHUNK_BYTES = 1024 * 1024
+# Page sizes are a multiple of this. So a file that ends with a hash is exactly HASH_BYTES longer
+# than such a multiple, which is also how etcd's tools detect the hash.
+SECTOR_BYTES = 512
 
 T = TypeVar("T")
 
@@ -30,6 +38,37 @@ _WRITEBACK_BYTES = 8 * 1024 * 1024
 # Paths on the root file system. In a container, "/" is not the host's root, but MetalK8s mounts
 # /etc/salt from the host into the Salt master's container.
 ROOT_FILESYSTEM_PATHS = ("/", "/etc/salt")
+
+
+@dataclass(frozen=True)
+class VerifiedSnapshot:
+    # The file size in bytes.
+    size: int
+    # The hash of the database, which is also stored at the end of the file.
+    sha256: str
+
+
+def verify_snapshot(path: Path) -> VerifiedSnapshot:
+    """Compare the database's SHA-256 with the one at the file's end. May raise ConflictError."""
+    digest = hashlib.sha256()
+    with path.open("rb") as stream:
+        size = os.fstat(stream.fileno()).st_size
+        if size <= HASH_BYTES or size % SECTOR_BYTES != HASH_BYTES:
+            reason = (
+                "its length is not a number of pages plus the hash at the end: the file is"
+                " truncated"
+            )
+        else:
+            for offset in range(0, size - HASH_BYTES, CHUNK_BYTES):
+                digest.update(stream.read(min(CHUNK_BYTES, size - HASH_BYTES - offset)))
+            if digest.digest() == stream.read(HASH_BYTES):
+                return VerifiedSnapshot(size, digest.hexdigest())
+            reason = "its SHA-256 differs from the one at its end: the file was altered"
+    raise ConflictError(
+        f"{path} is not a valid snapshot of etcd: {reason}",
+        code="snapshot-invalid",
+        hint="do not restore from it",
+    )
 
 
 class SnapshotDirectory:

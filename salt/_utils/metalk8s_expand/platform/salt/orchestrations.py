@@ -11,16 +11,21 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.platform.child_process import ensure_can_fork
-from metalk8s_expand.platform.salt import running_jobs
+from metalk8s_expand.platform.salt import (
+    generated_sls,
+    no_op_states,
+    orchestration_result,
+    running_jobs,
+)
 from metalk8s_expand.platform.salt.event_bus import StateEvents
-from metalk8s_expand.platform.salt.pillar.overlay import PillarOverlay
+from metalk8s_expand.platform.salt.pillar_overlay import PillarOverlay
 from metalk8s_expand.platform.salt.salt_ssh import ROSTER_SLS, ROSTER_SOURCE
 from metalk8s_expand.platform.salt.saltenv import clear_inherited_pillarenv
-from metalk8s_expand.platform.salt.states import generated_sls, no_op_states, orchestration_result
 from metalk8s_expand.platform.salt_calls.runners import JobCache, RunnerJob, generate_job_id
 from metalk8s_expand.platform.sanitize import sanitize
 
 log = logging.getLogger(__name__)
+
 
 # The minimum interval between two reads of a job's result from the job cache.
 RESULT_POLL_INTERVAL_S = 0.4

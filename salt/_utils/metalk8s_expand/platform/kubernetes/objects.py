@@ -1,12 +1,30 @@
-"""The fields of Kubernetes objects that this project reads.
-
-The objects stay the dictionaries that the API returned, so unknown fields survive a round trip.
-These types only let mypy check the keys. The API omits empty fields, so every key is optional.
-"""
+"""The fields of Kubernetes objects, the functions that read them, and the components' ports."""
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from datetime import datetime, timezone
 from typing import Any, TypedDict
+
+JsonMapping = Mapping[str, Any]
+
+FIELD_MANAGER = "metalk8s-expand"
+SYSTEM_NAMESPACE = "kube-system"
+# The Lease of the lock.
+LEASE_NAMESPACE = SYSTEM_NAMESPACE
+LEASE_NAME = "metalk8s-expand"
+
+API_PORT = 6443
+KUBELET_PORT = 10250
+KUBE_PROXY_PORT = 10256
+
+
+# The fields of Kubernetes objects that this project reads.
+#
+# The objects stay the dictionaries that the API returned, so unknown fields survive a round trip.
+# These types only let mypy check the keys. The API omits empty fields, so every key is optional.
 
 
 class OwnerReference(TypedDict, total=False):
@@ -248,3 +266,56 @@ class DaemonSetStatus(TypedDict, total=False):
 class DaemonSetObject(ApiObject, total=False):
     spec: DaemonSetSpec
     status: DaemonSetStatus
+
+
+def get_name(obj: ApiObject | JsonMapping) -> str:
+    return str(get_metadata(obj).get("name", ""))
+
+
+def get_uid(obj: ApiObject | JsonMapping) -> str:
+    return str(get_metadata(obj).get("uid") or "")
+
+
+def get_labels(obj: ApiObject | JsonMapping) -> Mapping[str, str]:
+    return get_metadata(obj).get("labels") or {}
+
+
+def get_annotations(obj: ApiObject | JsonMapping) -> Mapping[str, str]:
+    return get_metadata(obj).get("annotations") or {}
+
+
+def get_taints(node_obj: NodeObject) -> Sequence[TaintData]:
+    return (node_obj.get("spec") or {}).get("taints") or ()
+
+
+def get_metadata(obj: ApiObject | JsonMapping) -> ObjectMeta:
+    return obj.get("metadata") or {}
+
+
+def is_cordon_manager(entry: ManagedFieldsEntry) -> bool:
+    fields = entry.get("fieldsV1") or {}
+    return "f:unschedulable" in (fields.get("f:spec") or {})
+
+
+def format_micro_time(now: float) -> str:
+    """Format a Unix time as a Kubernetes MicroTime, such as ``2024-05-01T12:00:00.000000Z``."""
+    return datetime.fromtimestamp(now, timezone.utc).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+
+
+def parse_timestamp(text: str) -> float:
+    """Convert a Kubernetes timestamp to a Unix time. Raises ValueError if it is malformed."""
+    # Python 3.10 does not accept the suffix Z.
+    return datetime.fromisoformat(text.replace("Z", "+00:00")).timestamp()
+
+
+def parse_resources(quantities: Mapping[str, str] | None) -> Counter[str]:
+    """Convert each quantity to thousandths. Skip malformed ones."""
+    # Importing the package is slow, and most commands do not get here.
+    from kubernetes.utils import parse_quantity
+
+    resources: Counter[str] = Counter()
+    for name, text in (quantities or {}).items():
+        with suppress(ValueError, ArithmeticError):
+            # As a Decimal, a huge exponent would take very long to round.
+            resources[name] = round(float(parse_quantity(text)) * 1000)
+    return resources

@@ -8,8 +8,8 @@ from contextlib import closing, contextmanager
 from typing import Any
 
 from metalk8s_expand.platform.errors import DeployError, StoppedError, UnreachableError
+from metalk8s_expand.platform.salt.orchestration_result import summarize_return
 from metalk8s_expand.platform.salt.saltenv import clear_inherited_pillarenv
-from metalk8s_expand.platform.salt.states.orchestration_result import summarize_return
 from metalk8s_expand.platform.salt_calls.rendering import StateRenderer
 
 log = logging.getLogger(__name__)

@@ -18,7 +18,7 @@ from metalk8s_expand.platform.hints import Hint, Text, join_hints, load_hint
 from metalk8s_expand.platform.parsing.schema import as_mapping
 from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
 from metalk8s_expand.platform.remote.redact_logs import redact
-from metalk8s_expand.platform.salt.states.no_op_states import UNCHANGED_STATE
+from metalk8s_expand.platform.salt.no_op_states import UNCHANGED_STATE
 from metalk8s_expand.platform.sanitize import sanitize
 
 # If a runner raises TypeError, Salt returns this text and gives no other sign of failure.

@@ -1,1 +1,0 @@
-"""The master's pillar: ``compilation`` reads it, and ``overlay`` reduces it for one job."""
