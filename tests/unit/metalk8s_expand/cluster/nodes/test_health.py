@@ -169,3 +169,24 @@ def test_every_changed_lease_is_a_renewal_whatever_its_time() -> None:
     assert silent["b"].text.startswith("Node b is not Ready")
     assert silent["b"].text.endswith("last at at 10")
     assert "no Lease" in silent["c"].text
+
+
+@pytest.mark.parametrize(
+    ("state", "reason"),
+    [
+        ({"terminated": {"reason": "StartError", "message": "m"}}, "does not start: StartError: m"),
+        ({"terminated": {"exitCode": 1, "message": "secret"}}, "with code 1 (no reason given)"),
+        ({"waiting": {"reason": "CrashLoopBackOff"}}, "and last exited with code 2 (Error)"),
+        ({"waiting": {"reason": "PostStartHookError", "message": "secret"}}, "hook has failed"),
+        ({"waiting": {"reason": "ErrImagePull", "message": "m"}}, "ErrImagePull: m"),
+        ({"waiting": {"reason": "PodInitializing"}}, "has not started: PodInitializing"),
+        ({"running": {}}, "is running, but is not ready"),
+        ({}, "False, R: M"),
+    ],
+)
+def test_unready_pod_is_explained_by_its_container(state: dict[str, Any], reason: str) -> None:
+    unready = pod("p", "False")
+    last = {"terminated": {"exitCode": 2, "reason": "Error"}}
+    unready["status"]["containerStatuses"] = [{"name": "c", "state": state, "lastState": last}]
+    [problem] = health.find_pod_problems("Pod p", unready)
+    assert problem.text.endswith(reason)
