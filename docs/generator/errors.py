@@ -11,7 +11,7 @@ from docs.generator.code_meanings import MEANINGS
 from docs.generator.markdown import GENERATED_NOTICE, format_table
 from docs.generator.source import LIBRARY, ROOT, parse_file
 from metalk8s_expand.cluster.config.preflight import CHECK_NAMES
-from metalk8s_expand.operations.preflight import deployment_checks
+from metalk8s_expand.operations.preflight import trials
 from metalk8s_expand.platform.ssh.failures import HINTS
 
 PAGE = ROOT / "docs" / "errors.md"
@@ -89,7 +89,7 @@ def _codes() -> str:
         **MEANINGS,
         # A finding without a code of its own has the name of its check.
         **{name: _describe_finding(name) for name in CHECK_NAMES},
-        deployment_checks.CHECK: "A prepared host fails the deployment's own checks.",
+        trials.CHECK: "A prepared host fails the deployment's own checks.",
         "CHECK-internal-error": "The preflight check CHECK has a bug. Please report it.",
     }
     introduction = (

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from docs.generator.markdown import format_table
-from metalk8s_expand.cluster.workloads import blocked_pods, losses, placement
+from metalk8s_expand.cluster.workloads import blocked_pods, loss_rules, placement
 from metalk8s_expand.cluster.workloads.recovery_rules import UnrecoveredWorkloadData
 from metalk8s_expand.deployments.interface.saltenv_status import Adjustment, AdjustmentState
 from metalk8s_expand.operations.replacement.rules import Order
@@ -63,12 +63,12 @@ TABLES = (
     Table(
         "### Losses\n\nA plan and a report list the accepted"
         " [losses](workloads.md#no-loss-without-consent)"
-        f" in `accepted_losses`, with {_format_keys(losses.LossData)}. `name` is the narrowest"
+        f" in `accepted_losses`, with {_format_keys(loss_rules.LossData)}. `name` is the narrowest"
         " value of `accept_loss` that covers it. A refusal has the same codes.\n\nThe report's"
         " `unrecovered_workloads` are the disturbed workloads that lack Ready Pods at its end, with"
         f" {_format_keys(UnrecoveredWorkloadData)}.",
         "`code`",
-        losses.LossCode,
+        loss_rules.LossCode,
         {
             "operator-volumes": "a Volume of MetalK8s's storage operator",
             "local-volumes": "any other PersistentVolume that only this node can serve",

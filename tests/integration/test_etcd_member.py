@@ -15,7 +15,7 @@ import mock
 import pytest
 
 from metalk8s_expand.cluster.etcd.client import Etcd
-from metalk8s_expand.cluster.nodes.member_health import PANIC_EXIT_CODE
+from metalk8s_expand.cluster.nodes.health import PANIC_EXIT_CODE
 from metalk8s_expand.deployments.standalone.host import etcd_member, fence
 from metalk8s_expand.deployments.standalone.host.etcd_files import MemberFiles
 from metalk8s_expand.operations.expansion.planning.repair_rules import ETCD_WAL_DIRECTORY

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 from metalk8s_expand.cluster.hosts.minion_key import PENDING, PUBLIC_KEY_PATH, RESTART_COMMAND
-from metalk8s_expand.operations.preflight.checks.facts import FACTS_SCHEMA
+from metalk8s_expand.operations.preflight.checks.context import FACTS_SCHEMA
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.remote import clear_etcd, host_facts, reset_host
 from metalk8s_expand.platform.ssh.client import Scan

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.hosts import prepared_hosts
-from metalk8s_expand.cluster.nodes.drain_rules import Owner
+from metalk8s_expand.cluster.workloads.drain_rules import Owner
 from metalk8s_expand.cluster.workloads.recovery_rules import describe_shortage
 from metalk8s_expand.commands.boundary import convert_exception
 from metalk8s_expand.commands.context import CommandContext, Result

@@ -25,7 +25,7 @@ from metalk8s_expand.cluster.config.sources import (
 )
 from metalk8s_expand.cluster.hosts import duplicates, prepared_hosts, unverified_hosts
 from metalk8s_expand.cluster.nodes import health, roles, termination
-from metalk8s_expand.cluster.nodes.preparation import Preparation
+from metalk8s_expand.cluster.nodes.presence import Preparation
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.deployments.cluster_wide.saltenv_inspector import SaltenvInspector

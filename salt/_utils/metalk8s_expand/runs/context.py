@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from metalk8s_expand.cluster import etcd_snapshot
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.coredns import DnsGuard
 from metalk8s_expand.cluster.etcd.snapshots import SnapshotReport
-from metalk8s_expand.cluster.workloads.dns import DnsGuard
 from metalk8s_expand.cluster.workloads.recovery import WorkloadWatch
 from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.child_process import forbid_forks

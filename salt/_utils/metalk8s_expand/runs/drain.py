@@ -14,15 +14,14 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from metalk8s_expand.cluster.nodes import cordon, drain_rules, health
-from metalk8s_expand.cluster.nodes.drain_rules import Owner, get_pod_identity, get_workload
-from metalk8s_expand.cluster.nodes.kubelet_monitor import KubeletMonitor
+from metalk8s_expand.cluster.nodes import cordon, health
+from metalk8s_expand.cluster.nodes.heartbeats import KubeletMonitor
 from metalk8s_expand.cluster.nodes.termination import is_terminating
-from metalk8s_expand.cluster.workloads import blocked_pods, recovery, recovery_rules
+from metalk8s_expand.cluster.workloads import blocked_pods, drain_rules, recovery, recovery_rules
 from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod, Cause, compute_grace_left_s
+from metalk8s_expand.cluster.workloads.drain_rules import Owner, get_pod_identity, get_workload
 from metalk8s_expand.cluster.workloads.eviction import UNFINISHED, Evictions, explain_rejections
-from metalk8s_expand.cluster.workloads.loss_rules import Departure
-from metalk8s_expand.cluster.workloads.losses import Consent, Loss, describe_losses
+from metalk8s_expand.cluster.workloads.loss_rules import Consent, Departure, Loss, describe_losses
 from metalk8s_expand.cluster.workloads.prediction import find_losses
 from metalk8s_expand.cluster.workloads.recovery import PodFilter
 from metalk8s_expand.cluster.workloads.recovery_rules import Baseline, Disturbance

@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.cluster.workloads.losses import Loss, find_unapproved
+from metalk8s_expand.cluster.workloads.loss_rules import Loss, find_unapproved
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.hints import Hint, Text
 from metalk8s_expand.platform.problems import Problem, to_problem

@@ -5,7 +5,7 @@ from __future__ import annotations
 import mock
 import pytest
 
-from metalk8s_expand.operations.queue import skips
+from metalk8s_expand.operations.queue import worker
 from tests.simulation.cluster import Cluster
 
 
@@ -17,5 +17,5 @@ def metalk8s(tmp_path, child_processes, simulation):
 @pytest.fixture
 def drift_is_new():
     """Let a Node with a wrong label stand in for a new node, which would need a host."""
-    with mock.patch.object(skips, "is_deployed", return_value=False) as is_deployed:
+    with mock.patch.object(worker, "is_deployed", return_value=False) as is_deployed:
         yield is_deployed

@@ -14,7 +14,7 @@ from typing import Any
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import undeclared_nodes
 from metalk8s_expand.cluster.nodes.health import is_deployed
-from metalk8s_expand.cluster.nodes.preparation import Preparation
+from metalk8s_expand.cluster.nodes.presence import Preparation
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_name

@@ -7,9 +7,12 @@ them into the verdict on a node.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from metalk8s_expand.cluster.etcd import members as etcd_members
+from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url
 from metalk8s_expand.cluster.nodes import manifest, roles
 from metalk8s_expand.cluster.nodes.cordon import (
     awaits_pod_test,
@@ -17,7 +20,6 @@ from metalk8s_expand.cluster.nodes.cordon import (
     is_cordoned,
     is_cordoned_by_deployment,
 )
-from metalk8s_expand.cluster.nodes.pod_status import explain_containers
 from metalk8s_expand.cluster.nodes.roles import ETCD, MASTER
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.nodes.termination import is_terminating
@@ -25,6 +27,7 @@ from metalk8s_expand.platform.hints import Command, Hint, Text, build_command
 from metalk8s_expand.platform.kubernetes.objects import (
     SYSTEM_NAMESPACE,
     Condition,
+    ContainerStatus,
     JsonMapping,
     NodeObject,
     PodObject,
@@ -71,6 +74,11 @@ LEASE_DURATION_S = 40.0
 # A kubelet renews its Lease four times per duration. It has missed a renewal if its Lease trails
 # the newest one by more than this fraction of the duration, which is one and a half intervals.
 MAX_DELAY_FRACTION = 0.375
+
+# The exit code of a Go program that panics. etcd exits with 1 if its configuration is invalid.
+PANIC_EXIT_CODE = 2
+
+MAX_REASON_LENGTH = 500
 
 
 class Heartbeat(NamedTuple):
@@ -364,3 +372,128 @@ def _explain_not_ready(obj: NodeObject | PodObject) -> str:
         return "it has never reported its status"
     details = [sanitize(text) for text in (ready.get("reason"), ready.get("message")) if text]
     return f"{sanitize(ready.get('status'))}, {': '.join(details) or 'no reason given'}"
+
+
+def find_member(node: NodeSpec, members: Sequence[Member] | None) -> Member | None:
+    """Return the etcd member at the node's address."""
+    return find_by_peer_url(members or (), etcd_members.format_peer_url(node.address))
+
+
+def explain_broken_member(
+    member: Member, node: NodeSpec, list_pods: Callable[[str], Iterable[PodObject]]
+) -> Problem | None:
+    """Return why a node's member cannot recover, with the commands that replace it, or None."""
+    if member.healthy is True:
+        return None
+    subject = f"the etcd member of {node.name}, {member.display_name},"
+    alternative: Text = ""
+    if etcd_members.format_peer_url(node.address) not in member.peer_urls:
+        cause = (
+            f"{subject} is not at {node.address}, the declared address: if the host has moved to"
+            " that address, replace the member: "
+        )
+        # ``replace_node`` takes no node settings as arguments.
+        if not node.arguments:
+            preview = build_command("replace_node", node.name, dry_run=True)
+            alternative = Hint("; if that is a new host, plan the replacement: ", preview)
+    elif member.responder_id not in (None, member.id):
+        cause = (
+            f"the etcd at the address of {node.name} has the data of another etcd member"
+            f" ({member.responder_id or 0:x}), not that of {member.display_name}. Correct the"
+            " address or the disk of the host, or replace the member: "
+        )
+    elif any(
+        _has_panicked(container)
+        for pod in list_pods(node.name)
+        if get_name(pod) == f"etcd-{node.name}"
+        for container in (pod.get("status") or {}).get("containerStatuses") or ()
+    ):
+        cause = (
+            f"{subject} panics at each start: its data is damaged, or older than what it has"
+            " acknowledged, as after the rollback of a VM to a snapshot. Replace the member: "
+        )
+    else:
+        return None
+    return to_problem(Hint(cause, node.replace_commands(), alternative))
+
+
+def _has_panicked(container: ContainerStatus) -> bool:
+    """The Pod of a host that is off keeps its last reported state, usually ``running``."""
+    state = container.get("state") or {}
+    if "running" in state or not container.get("restartCount"):
+        return False
+    last_state = container.get("lastState") or {}
+    terminated = state.get("terminated") or last_state.get("terminated") or {}
+    return terminated.get("exitCode") == PANIC_EXIT_CODE
+
+
+def find_member_problems(
+    node: NodeSpec, members: Sequence[Member], check_cluster_id: bool = True
+) -> list[Problem]:
+    """Check that an etcd node's member is a healthy, up-to-date voter in the same cluster."""
+    if not node.is_etcd:
+        return []
+    if not node.address:
+        return [to_problem(f"the address of {node.name} is unknown, and with it its etcd member")]
+    member = find_member(node, members)
+    if member is None:
+        url = etcd_members.format_peer_url(node.address)
+        return [to_problem(f"etcd has no member at {url}, the address of {node.name}")]
+    problems = quorum.find_identity_problems(members) if check_cluster_id else []
+    if member.learner:
+        problems.append(to_problem(f"etcd member {member.display_name} is still a learner"))
+    return problems + quorum.find_readiness_problems(members, member)
+
+
+def explain_containers(pod: PodObject) -> str:
+    """Return what holds up the Pod's containers, or "". Unlike events, this never expires."""
+    # A container that runs may only be waiting for one that has failed.
+    return explain_failure(pod) or _explain_first(pod, _explain_delay)
+
+
+def explain_failure(pod: PodObject) -> str:
+    """Like ``explain_containers``, but return "" if they are only slow."""
+    return _explain_first(pod, _explain_failure)
+
+
+def list_containers(pod: PodObject) -> list[ContainerStatus]:
+    status = pod.get("status") or {}
+    return [*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())]
+
+
+def _explain_first(pod: PodObject, explain: Callable[[ContainerStatus], str]) -> str:
+    for container in list_containers(pod):
+        if not container.get("ready") and (reason := explain(container)):
+            return sanitize(f"container {container.get('name')} {reason}", MAX_REASON_LENGTH)
+    return ""
+
+
+def _explain_failure(container: ContainerStatus) -> str:
+    state = container.get("state") or {}
+    waiting = state.get("waiting") or {}
+    is_looping = waiting.get("reason") == "CrashLoopBackOff"
+    ended = ((container.get("lastState") or {}) if is_looping else state).get("terminated") or {}
+    if ended.get("reason") == "StartError":
+        return f"does not start: StartError: {ended.get('message')}"
+    if ended and (is_looping or ended.get("exitCode")):
+        # Any other termination message is the program's own output, which may quote a secret.
+        outcome = f"with code {ended.get('exitCode')} ({ended.get('reason') or 'no reason given'})"
+        return (
+            f"is in CrashLoopBackOff, and last exited {outcome}"
+            if is_looping
+            else f"exited {outcome}"
+        )
+    if waiting.get("reason") == "PostStartHookError":
+        return "does not start: its postStart hook has failed"
+    if waiting.get("message"):
+        return f"does not start: {waiting.get('reason')}: {waiting['message']}"
+    return ""
+
+
+def _explain_delay(container: ContainerStatus) -> str:
+    state = container.get("state") or {}
+    if "running" in state:
+        return "is running, but is not ready"
+    if reason := (state.get("waiting") or {}).get("reason"):
+        return f"has not started: {reason}"
+    return ""

@@ -1,18 +1,20 @@
-"""Derive a node's state and roles from everything that the cluster knows about it.
-
-The Node object is not enough: an operator can delete it, and a kubelet can register it again
-without its labels.
-"""
+"""What the cluster already has of a node: its parts, its preparation, or a conflicting Node."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
 from metalk8s_expand.cluster.etcd.members import Member
-from metalk8s_expand.cluster.nodes import health, manifest, roles
+from metalk8s_expand.cluster.nodes import health, manifest, roles, termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels
+from metalk8s_expand.platform.hints import Hint, Text, build_command, chain_commands
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels, get_name
+
+# Derive a node's state and roles from everything that the cluster knows about it.
+#
+# The Node object is not enough: an operator can delete it, and a kubelet can register it again
+# without its labels.
 
 
 @dataclass(frozen=True)
@@ -66,3 +68,125 @@ class Presence:
     def list_undeclared_roles(self, declared: NodeSpec) -> tuple[str, ...]:
         """Return the core roles that only a replacement can take away."""
         return roles.subtract_core_roles(self.roles, declared.roles)
+
+
+@dataclass(frozen=True)
+class Preparation:
+    """What a host was prepared for. Its deployment has not started."""
+
+    version: str
+    roles: tuple[str, ...]
+    address: str
+    # Whether it has finished, and the master still accepts the minion key from that time.
+    is_complete: bool
+
+    def explain_gap(self, node: NodeSpec) -> str | None:
+        """Return why the host has to be prepared again for this declaration, or None."""
+        if not self.is_complete:
+            return "it is only partly prepared"
+        if self.version != node.version:
+            return f"it was prepared for version {self.version}"
+        if self.address != node.address:
+            return f"it was prepared at the address {self.address}"
+        if missing := roles.subtract_core_roles(node.roles, self.roles):
+            return f"it was not prepared for {', '.join(missing)}"
+        return None
+
+
+# Hints for the operator when a new node's host or address belongs to a differently named Node.
+#
+# There are two common causes: the node was renamed in the pillar, or a freshly installed host has
+# taken over the address of a dead node. Planning and the preflight checks of hosts can both detect
+# the conflict, and use this module to give the same hints.
+
+
+@dataclass(frozen=True)
+class ConflictingNode:
+    """The existing Node that already has the host or the address intended for a new node."""
+
+    name: str
+    ready: bool = True
+    declared: bool = False
+    bootstrap: bool = False
+    # The Node object, if it is being deleted.
+    terminating: NodeObject | None = None
+
+    @classmethod
+    def from_node(cls, node_obj: NodeObject, declared_names: Collection[str]) -> ConflictingNode:
+        return cls(
+            name=get_name(node_obj),
+            ready=health.is_ready(node_obj),
+            declared=get_name(node_obj) in declared_names,
+            bootstrap=roles.has_role(node_obj, roles.BOOTSTRAP),
+            terminating=node_obj if termination.is_terminating(node_obj) else None,
+        )
+
+    @property
+    def may_be_replaced(self) -> bool:
+        """Whether this Node may be a dead one whose address a new host has taken over."""
+        if self.bootstrap or self.declared:
+            return False
+        return not self.ready or self.terminating is not None
+
+
+def build_rename_hint(node: NodeSpec, existing: ConflictingNode, has_moved: bool = False) -> Text:
+    """Say what to do if the new node's host is already in the cluster as ``existing``.
+
+    ``has_moved`` means that the host's address has changed since it joined.
+    """
+    if existing.bootstrap:
+        return f"{existing.name} is the bootstrap node: correct the address of {node.name}"
+    if has_moved:
+        # remove_node would look for the host at its old address, and not reset it.
+        return Hint(
+            f"a node cannot be renamed in place, so declare this host as {existing.name}"
+            " again and remove it: ",
+            build_command("remove_node", existing.name),
+            f"; then declare it as {node.name} and add it: ",
+            node.command(),
+        )
+    if existing.terminating:
+        return build_replacement_hint(node, existing)
+    return Hint(
+        f"a node cannot be renamed in place, so remove {existing.name} first: ",
+        chain_commands(build_command("remove_node", existing.name), node.command()),
+        f"; if {node.name} is meant to be another host, correct its address",
+    )
+
+
+def build_replacement_hint(node: NodeSpec, existing: ConflictingNode) -> Hint:
+    """Tell the operator how to remove the dead Node ``existing``, whose address ``node`` reuses."""
+    if existing.terminating:
+        return Hint(termination.explain(existing.terminating), "; then run: ", node.command())
+    return Hint(
+        f"if the host of {existing.name} was reinstalled or is gone for good, remove that"
+        " node first: ",
+        chain_commands(build_command("remove_node", existing.name, force=True), node.command()),
+    )
+
+
+def explain_conflict(node: NodeSpec, existing: ConflictingNode, is_blank: bool | None) -> Hint:
+    """Return a message saying that ``node`` has the address of ``existing``, and how to fix that.
+
+    ``is_blank`` is True if the host at that address has none of the cluster's software installed,
+    False if it has some, and None if the host was not inspected.
+    """
+    conflict = f"the address {node.address} of {node.name} belongs to Node {existing.name}"
+    if existing.declared and not existing.terminating:
+        return Hint(
+            f"{conflict}, which is declared at another address: correct the addresses; if"
+            f" {existing.name} has moved, first run: ",
+            build_command("expand", existing.name),
+        )
+    if not existing.may_be_replaced or is_blank is False:
+        return Hint(
+            f"{conflict}, so this host is node {existing.name}: ", build_rename_hint(node, existing)
+        )
+    if is_blank or existing.terminating:
+        return Hint(f"{conflict}: ", build_replacement_hint(node, existing))
+    return Hint(
+        f"{conflict}, which is not Ready and has to be removed first: ",
+        build_command("remove_node", existing.name),
+        "; ",
+        build_replacement_hint(node, existing),
+    )

@@ -8,10 +8,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import TypedDict
 
-from metalk8s_expand.cluster.nodes.drain_rules import format_pod_name, has_finished
 from metalk8s_expand.cluster.nodes.health import is_ready
 from metalk8s_expand.cluster.nodes.termination import CLEAR_FINALIZERS, is_terminating
-from metalk8s_expand.cluster.workloads.replicas import explain_pod
+from metalk8s_expand.cluster.workloads.drain_rules import explain_pod, format_pod_name, has_finished
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.hints import Command, Hint, Text, serialize_commands
 from metalk8s_expand.platform.kubernetes.objects import PodObject, get_labels, parse_timestamp

@@ -8,9 +8,9 @@ from concurrent import futures
 from dataclasses import dataclass
 from functools import cache, partial
 
-from metalk8s_expand.cluster.nodes.drain_rules import get_pod_identity, get_workload
 from metalk8s_expand.cluster.workloads import blocked_pods, owners
 from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod, Cause
+from metalk8s_expand.cluster.workloads.drain_rules import get_pod_identity, get_workload
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube

@@ -8,7 +8,7 @@ from collections.abc import Callable, Hashable, Iterable, Mapping
 from concurrent import futures
 from typing import Any, TypeVar, cast
 
-from metalk8s_expand.cluster.nodes.drain_rules import Owner
+from metalk8s_expand.cluster.workloads.drain_rules import Owner
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.kubernetes.api import JsonObject

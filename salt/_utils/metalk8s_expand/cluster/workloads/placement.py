@@ -6,22 +6,30 @@ This is an estimate. It ignores Pod affinity, topology spread and host ports.
 from __future__ import annotations
 
 import json
+import operator
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Literal, NamedTuple, TypedDict
 
-from metalk8s_expand.cluster.nodes import drain_rules, health, selectors
+from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned
 from metalk8s_expand.cluster.nodes.termination import is_terminating
+from metalk8s_expand.cluster.workloads import drain_rules
 from metalk8s_expand.platform.kubernetes import objects
 from metalk8s_expand.platform.kubernetes.objects import (
     Container,
+    LabelSelector,
     NodeObject,
+    NodeSelectorRequirement,
+    NodeSelectorTerm,
     PodObject,
     PodSpec,
+    TaintData,
+    Toleration,
     get_labels,
     get_metadata,
     get_name,
+    get_taints,
 )
 
 # The Pods of only this many Nodes are read for each departing node, so that the cost does not grow
@@ -36,6 +44,8 @@ CAUSES = {
     "anti-affinity": "its anti-affinity excludes the matching nodes",
     "resources": "the matching nodes have no room for its requests",
 }
+
+COMPARISONS = {"Gt": operator.gt, "Lt": operator.lt}
 
 
 class UnschedulablePod(TypedDict):
@@ -110,7 +120,7 @@ def _place(pod: PodObject, loads: Iterable[_NodeLoad]) -> list[PodObject] | None
 
 def _explain(pod: PodObject, admitting: Sequence[_NodeLoad], nodes: Sequence[NodeObject]) -> str:
     if not admitting:
-        matches = (selectors.selects_node(pod.get("spec") or {}, node) for node in nodes)
+        matches = (selects_node(pod.get("spec") or {}, node) for node in nodes)
         return "taints" if any(matches) else "node-selector"
     return "anti-affinity" if all(load.repels(pod) for load in admitting) else "resources"
 
@@ -140,7 +150,7 @@ def _admits(node: NodeObject, pod: PodObject) -> bool:
     if is_cordoned(node) and not drain_rules.tolerates_cordon(pod):
         return False
     spec = pod.get("spec") or {}
-    return selectors.selects_node(spec, node) and not selectors.list_blocking_taints(spec, node)
+    return selects_node(spec, node) and not list_blocking_taints(spec, node)
 
 
 class _NodeLoad:
@@ -204,7 +214,7 @@ class _NodeLoad:
                 (namespace in namespaces or term.get("namespaceSelector") == {})
                 and term.get("topologyKey") in get_labels(self._node)
                 and "labelSelector" in term
-                and selectors.matches_labels(term["labelSelector"], get_labels(other))
+                and matches_labels(term["labelSelector"], get_labels(other))
             ):
                 return True
         return False
@@ -227,3 +237,85 @@ def sum_resources(pod: PodObject, kind: _Kind = "requests") -> Counter[str]:
 
 def _read_resources(owner: Container | PodSpec, kind: _Kind) -> Counter[str]:
     return objects.parse_resources((owner.get("resources") or {}).get(kind))
+
+
+def matches_any_term(node: NodeObject, terms: Iterable[NodeSelectorTerm]) -> bool:
+    return any(_matches_term(node, term) for term in terms)
+
+
+def selects_node(pod_spec: PodSpec, node: NodeObject) -> bool:
+    """Return whether a Pod's node selector and required node affinity allow this Node."""
+    if not (pod_spec.get("nodeSelector") or {}).items() <= get_labels(node).items():
+        return False
+    affinity = (pod_spec.get("affinity") or {}).get("nodeAffinity") or {}
+    required = affinity.get("requiredDuringSchedulingIgnoredDuringExecution")
+    return not required or matches_any_term(node, required.get("nodeSelectorTerms") or ())
+
+
+def matches_labels(selector: LabelSelector, labels: Mapping[str, str]) -> bool:
+    if not (selector.get("matchLabels") or {}).items() <= labels.items():
+        return False
+    return all(_satisfies(labels, each) for each in selector.get("matchExpressions") or ())
+
+
+def list_blocking_taints(pod_spec: PodSpec, node: NodeObject) -> list[TaintData]:
+    """Return the Node's taints that keep the scheduler from binding this Pod to it."""
+    tolerations = pod_spec.get("tolerations") or ()
+    return [taint for taint in get_taints(node) if not _is_tolerated(taint, tolerations)]
+
+
+def tolerates_forever(pod_spec: PodSpec, taint: TaintData) -> bool:
+    """Return whether a NoExecute taint never evicts the Pod. Only the first match counts."""
+    for toleration in pod_spec.get("tolerations") or ():
+        if _is_tolerated(taint, [toleration]):
+            return toleration.get("tolerationSeconds") is None
+    return False
+
+
+def compare_numbers(left: str, operator_name: str, right: str) -> bool:
+    """Apply the operator ``Gt`` or ``Lt``. The result is False unless both sides are integers."""
+    try:
+        return bool(COMPARISONS[operator_name](int(left), int(right)))
+    except ValueError:
+        return False
+
+
+def _matches_term(node: NodeObject, term: NodeSelectorTerm) -> bool:
+    """An empty term matches no Node."""
+    labels, fields = get_labels(node), {"metadata.name": get_name(node)}
+    results = [_satisfies(labels, each) for each in term.get("matchExpressions") or ()]
+    results += [_satisfies(fields, each) for each in term.get("matchFields") or ()]
+    return bool(results) and all(results)
+
+
+def _satisfies(attributes: Mapping[str, str], requirement: NodeSelectorRequirement) -> bool:
+    actual = attributes.get(requirement["key"])
+    values = requirement.get("values") or []
+    operator_name = requirement["operator"]
+    if operator_name in COMPARISONS:
+        return bool(values) and compare_numbers(actual or "", operator_name, values[0])
+    result_by_operator = {
+        "In": actual in values,
+        "NotIn": actual not in values,  # codespell:ignore notin
+        "Exists": actual is not None,
+        "DoesNotExist": actual is None,
+    }
+    return result_by_operator.get(operator_name, False)
+
+
+def _is_tolerated(taint: TaintData, tolerations: Iterable[Toleration]) -> bool:
+    return taint.get("effect") == "PreferNoSchedule" or any(
+        toleration.get("key") in (None, "", taint.get("key"))
+        and toleration.get("effect") in (None, "", taint.get("effect"))
+        and _matches_value(toleration, taint.get("value", ""))
+        for toleration in tolerations
+    )
+
+
+def _matches_value(toleration: Toleration, taint_value: str) -> bool:
+    operator_name = toleration.get("operator", "Equal")
+    value = toleration.get("value", "")
+    # Tolerations can have these operators since Kubernetes 1.35, behind a feature gate.
+    if operator_name in COMPARISONS:
+        return compare_numbers(taint_value, operator_name, value)
+    return operator_name == "Exists" or value == taint_value

@@ -9,34 +9,31 @@ from dataclasses import replace
 from functools import cache, partial
 from typing import NamedTuple, cast
 
-from metalk8s_expand.cluster.nodes import drain_rules
-from metalk8s_expand.cluster.nodes.drain_rules import (
+from metalk8s_expand.cluster.nodes.health import explain_failure
+from metalk8s_expand.cluster.workloads import drain_rules, loss_rules, owners, placement, recovery
+from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod, Cause
+from metalk8s_expand.cluster.workloads.drain_rules import (
     Claim,
     Owner,
     find_controller,
     format_pod_name,
     get_workload,
+    is_up,
 )
-from metalk8s_expand.cluster.nodes.pod_status import explain_failure
-from metalk8s_expand.cluster.workloads import loss_rules, owners, placement, recovery
-from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod, Cause
-from metalk8s_expand.cluster.workloads.loss_rules import Departure
-from metalk8s_expand.cluster.workloads.losses import (
+from metalk8s_expand.cluster.workloads.loss_rules import (
     WILL_NOT_RETURN,
+    Departure,
     Loss,
     LossCode,
+    PersistentVolumeObject,
     build_loss,
+    find_pinned,
     format_name,
     format_scope,
+    is_on_local_disk,
 )
 from metalk8s_expand.cluster.workloads.placement import UnschedulablePod, sum_resources
 from metalk8s_expand.cluster.workloads.recovery_rules import build_shortage_loss, load_disturbance
-from metalk8s_expand.cluster.workloads.replicas import is_up
-from metalk8s_expand.cluster.workloads.volumes import (
-    PersistentVolumeObject,
-    find_pinned,
-    is_on_local_disk,
-)
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.hints import join_hints
 from metalk8s_expand.platform.kubernetes.client import Kube, find_rejection

@@ -7,14 +7,21 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from metalk8s_expand.cluster.nodes import drain_rules
-from metalk8s_expand.cluster.nodes.drain_rules import Owner, get_pod_identity, get_workload
 from metalk8s_expand.cluster.nodes.termination import is_terminating
-from metalk8s_expand.cluster.workloads import owners, recovery_rules
-from metalk8s_expand.cluster.workloads.loss_rules import find_pod_losses
-from metalk8s_expand.cluster.workloads.losses import Loss, LossKey, format_scope
+from metalk8s_expand.cluster.workloads import drain_rules, owners, recovery_rules
+from metalk8s_expand.cluster.workloads.drain_rules import (
+    Owner,
+    get_pod_identity,
+    get_workload,
+    is_up,
+)
+from metalk8s_expand.cluster.workloads.loss_rules import (
+    Loss,
+    LossKey,
+    find_pod_losses,
+    format_scope,
+)
 from metalk8s_expand.cluster.workloads.recovery_rules import Baseline, Disturbance, is_working
-from metalk8s_expand.cluster.workloads.replicas import is_up
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import JsonObject

@@ -13,18 +13,24 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, TypedDict
 
 from metalk8s_expand.cluster.nodes import cordon
-from metalk8s_expand.cluster.nodes.drain_rules import Owner, get_pod_identity, has_finished
 from metalk8s_expand.cluster.nodes.health import is_ready
 from metalk8s_expand.cluster.nodes.termination import is_terminating
 from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod, Cause
-from metalk8s_expand.cluster.workloads.losses import (
+from metalk8s_expand.cluster.workloads.drain_rules import (
+    Owner,
+    explain_pod,
+    get_pod_identity,
+    has_finished,
+    is_up,
+    quote,
+)
+from metalk8s_expand.cluster.workloads.loss_rules import (
     WILL_NOT_RETURN,
     Loss,
     LossCode,
     build_loss,
     format_scope,
 )
-from metalk8s_expand.cluster.workloads.replicas import explain_pod, is_up, quote
 from metalk8s_expand.platform.kubernetes.objects import (
     JsonMapping,
     NodeObject,

@@ -27,8 +27,8 @@ from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.members import Member, find_by_node, find_unclaimed
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned
+from metalk8s_expand.cluster.nodes.health import explain_broken_member, find_member_problems
 from metalk8s_expand.cluster.nodes.heartbeats import HeartbeatWatch, watch_kubelet
-from metalk8s_expand.cluster.nodes.member_health import explain_broken_member, find_member_problems
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses, get_internal_ip
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot

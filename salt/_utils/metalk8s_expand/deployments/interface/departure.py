@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from metalk8s_expand.cluster.workloads.losses import Loss
+from metalk8s_expand.cluster.workloads.loss_rules import Loss
 from metalk8s_expand.platform.kubernetes.objects import NodeObject
 from metalk8s_expand.platform.problems import Problem
 

@@ -20,7 +20,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import health, roles
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
-from metalk8s_expand.cluster.workloads.losses import Loss, LossCode
+from metalk8s_expand.cluster.workloads.loss_rules import Loss, LossCode
 from metalk8s_expand.deployments import detection
 from metalk8s_expand.deployments.health import monitor_peers
 from metalk8s_expand.deployments.interface.departure import DepartingNode

@@ -22,8 +22,10 @@ from metalk8s_expand.operations.expansion.installers import group_by_installer
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.expansion.scheduling.scheduler import skip_if_stopped
-from metalk8s_expand.operations.expansion.verify.final_checks import fail_lost_nodes
-from metalk8s_expand.operations.expansion.verify.recovery import wait_for_recovery
+from metalk8s_expand.operations.expansion.verify.final_checks import (
+    fail_lost_nodes,
+    wait_for_recovery,
+)
 from metalk8s_expand.platform.clock import run_task
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.problems import Problem, label_with_node

@@ -7,9 +7,10 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from metalk8s_expand.cluster.config.settings import Settings
-from metalk8s_expand.cluster.nodes import drain_rules, termination
+from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.heartbeats import HeartbeatWatch, watch_heartbeats
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.workloads import drain_rules
 from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.deployments.health import pod_subnets
 from metalk8s_expand.operations.expansion.deferred.work import DeferredWorkRunner
@@ -17,9 +18,8 @@ from metalk8s_expand.operations.expansion.host_watch import HostWatch
 from metalk8s_expand.operations.expansion.options import ExpandOptions
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.learners import Learner
-from metalk8s_expand.operations.pod_test.image import PodTestImages
-from metalk8s_expand.operations.pod_test.runner import PodTest
-from metalk8s_expand.operations.preflight.checks.facts import HostFacts
+from metalk8s_expand.operations.pod_test.runner import PodTest, PodTestImages
+from metalk8s_expand.operations.preflight.checks.context import HostFacts
 from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.platform.errors import ExpandError, PreflightError
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject

@@ -33,9 +33,11 @@ from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.expansion.roles.addition import forget_verified
 from metalk8s_expand.operations.expansion.scheduling import canary
 from metalk8s_expand.operations.expansion.scheduling.scheduler import schedule
-from metalk8s_expand.operations.expansion.verify.final_checks import run_final_checks
+from metalk8s_expand.operations.expansion.verify.final_checks import (
+    find_unready_pods,
+    run_final_checks,
+)
 from metalk8s_expand.operations.expansion.verify.pod_verification import list_untested
-from metalk8s_expand.operations.expansion.verify.recovery import find_unready_pods
 from metalk8s_expand.operations.preflight import hosts as preflight_hosts
 from metalk8s_expand.operations.preflight.checks.context import Severity
 from metalk8s_expand.operations.preflight.findings import PreflightResult

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from enum import IntEnum
 
-from metalk8s_expand.cluster.nodes import drain_rules
+from metalk8s_expand.cluster.workloads import drain_rules
 from metalk8s_expand.platform.errors import ConflictError, UnreachableError
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube

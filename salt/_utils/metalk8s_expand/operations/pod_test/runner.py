@@ -15,15 +15,18 @@ import secrets
 from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from itertools import chain, islice
 
+from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.cordon import awaits_pod_test, is_cordoned
-from metalk8s_expand.cluster.nodes.drain_rules import select_pods_to_evict
+from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.cluster.nodes.node_addresses import get_calico_subnet, get_internal_ip
+from metalk8s_expand.cluster.workloads.drain_rules import select_pods_to_evict
 from metalk8s_expand.deployments.health import pod_network
+from metalk8s_expand.deployments.resolver import resolve_deployment
 from metalk8s_expand.operations.pod_test import pods
 from metalk8s_expand.operations.pod_test.pods import PodPair, Stage
 from metalk8s_expand.operations.pod_test.routes import (
@@ -48,11 +51,13 @@ from metalk8s_expand.platform.hints import Command, Hint, Text, join_hints
 from metalk8s_expand.platform.kubernetes.objects import (
     KUBELET_PORT,
     NodeObject,
+    get_labels,
     get_name,
     get_taints,
 )
 from metalk8s_expand.platform.parsing.addresses import join_host_port
 from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.salt.pillar import read_master_pillar
 from metalk8s_expand.runs.output.progress import Progress
 from metalk8s_expand.runs.output.wait_notice import describe_problems
 from metalk8s_expand.runs.scheduler import run_tasks
@@ -665,3 +670,24 @@ def _can_be_peer(node_obj: NodeObject) -> bool:
         or awaits_pod_test(node_obj)
         or any(taint.get("effect") == "NoExecute" for taint in get_taints(node_obj))
     )
+
+
+class PodTestImages:
+    """Selects the image of the test Pods on each node."""
+
+    def __init__(self, cluster: ClusterContext, settings: Settings) -> None:
+        self._cluster = cluster
+        self._settings = settings
+        self._read_pillar = cache(partial(read_master_pillar, cluster.opts))
+
+    def select(self, node: str) -> str:
+        if self._settings.probe_image:
+            return self._settings.probe_image
+        version = self._find_version(node)
+        deployment = resolve_deployment(self._cluster, version)
+        return deployment.select_test_image(self._cluster, version, node, self._read_pillar)
+
+    def _find_version(self, node: str) -> str:
+        if declared := self._settings.nodes.get(node):
+            return declared.version
+        return get_labels(self._cluster.kube.node(node) or {}).get(VERSION_LABEL, "")

@@ -25,15 +25,16 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member, find_by_node, find_unclaimed
 from metalk8s_expand.cluster.hosts import prepared_hosts, roster
-from metalk8s_expand.cluster.nodes import drain_rules, health, roles, termination
-from metalk8s_expand.cluster.nodes.address_conflicts import ConflictingNode
+from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.cluster.nodes.node_addresses import (
     collect_node_addresses,
     get_internal_ip,
     list_calico_addresses,
 )
+from metalk8s_expand.cluster.nodes.presence import ConflictingNode
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot, read_snapshot
+from metalk8s_expand.cluster.workloads import drain_rules
 from metalk8s_expand.deployments.cluster_wide.known_profiles import ALL_PROFILES
 from metalk8s_expand.deployments.interface.host_profile import HostProfile
 from metalk8s_expand.deployments.resolver import resolve_deployment

@@ -24,10 +24,10 @@ from metalk8s_expand.operations.preflight.checks.context import (
     CheckContext,
     CheckFailure,
     ClusterFacts,
+    HostFacts,
     Severity,
     UnknownFactError,
 )
-from metalk8s_expand.operations.preflight.checks.facts import HostFacts
 from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.errors import ErrorData, ExpandError, PreflightError, UnreachableError

@@ -18,11 +18,14 @@ from metalk8s_expand.cluster.hosts import duplicates, roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.operations.preflight import findings, ssh, trials
-from metalk8s_expand.operations.preflight.checks.context import CheckContext, ClusterFacts
-from metalk8s_expand.operations.preflight.checks.facts import FACTS_SCHEMA, HostFacts
+from metalk8s_expand.operations.preflight.checks.context import (
+    FACTS_SCHEMA,
+    CheckContext,
+    ClusterFacts,
+    HostFacts,
+)
 from metalk8s_expand.operations.preflight.checks.identity import has_kubelet
 from metalk8s_expand.operations.preflight.cluster_facts import collect_cluster_facts
-from metalk8s_expand.operations.preflight.deployment_checks import run_deployment_checks
 from metalk8s_expand.operations.preflight.facts_request import (
     FactsRequest,
     HostReadOverrides,
@@ -30,6 +33,7 @@ from metalk8s_expand.operations.preflight.facts_request import (
 )
 from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.operations.preflight.peer_ports import probe_bgp_port, probe_peer_ports
+from metalk8s_expand.operations.preflight.trials import run_deployment_checks
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.console.names import format_names

@@ -20,8 +20,8 @@ from metalk8s_expand.operations.preflight.checks.context import (
     BgpConnections,
     CheckContext,
     ExistingNode,
+    HostFacts,
 )
-from metalk8s_expand.operations.preflight.checks.facts import HostFacts
 from metalk8s_expand.operations.preflight.facts_request import FactsRequest
 from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.clock import Clock

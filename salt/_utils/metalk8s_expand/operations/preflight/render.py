@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import cast
 
-from metalk8s_expand.operations.preflight.checks.context import Severity
-from metalk8s_expand.operations.preflight.checks.facts import HostFacts
+from metalk8s_expand.operations.preflight.checks.context import HostFacts, Severity
 from metalk8s_expand.operations.preflight.findings import (
     Finding,
     FindingData,

@@ -1,28 +1,44 @@
-"""Try on a host what its deployment will do: copy a file, and resolve the packages.
-
-Both depend on the host's facts, and leave nothing behind. A trial that does not apply returns None.
-"""
-
+"""Try on a host what its deployment will do: copy a file, resolve packages and run its checks."""
 from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from metalk8s_expand.cluster.config.preflight import CheckName
-from metalk8s_expand.operations.preflight.checks.context import CheckContext
-from metalk8s_expand.operations.preflight.checks.facts import DNF_SCHEMA, CopyResult, DnfResult
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.nodes.presence import Preparation
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.resolver import resolve_deployment
+from metalk8s_expand.operations.preflight.checks.context import (
+    DNF_SCHEMA,
+    CheckContext,
+    CopyResult,
+    DnfResult,
+)
+from metalk8s_expand.operations.preflight.findings import Finding
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.parsing.addresses import format_url, join_host_port
 from metalk8s_expand.platform.remote import resolve_packages
 from metalk8s_expand.platform.ssh.target import Target
 
-if TYPE_CHECKING:
-    from metalk8s_expand.platform.ssh.client import SshClient
-
 # dnf downloads and indexes the metadata of all repositories, which can exceed 100 MB.
 DNF_TIMEOUT_S = 180
+
+# This is not a ``CheckName``: the deployment does not let other hosts skip these checks either.
+CHECK = "deployment"
+
+
+# Try on a host what its deployment will do: copy a file, and resolve the packages.
+#
+# Both depend on the host's facts, and leave nothing behind. A trial that does not apply returns
+# None.
+
+
+if TYPE_CHECKING:
+    from metalk8s_expand.platform.ssh.client import SshClient
 
 
 def try_copy(
@@ -87,3 +103,20 @@ def _list_pre_flight_packages(host: CheckContext) -> list[str]:
         return []
     # An indented command may not apply to this host.
     return re.findall(r"^(?:\$\w+ )?(?:yum|dnf) [\w -]* (python3[\d.]*)(?!\S)", script, re.M)
+
+
+def run_deployment_checks(
+    cluster: ClusterContext, nodes: Iterable[NodeSpec], preparations: Mapping[str, Preparation]
+) -> list[Finding]:
+    """Return an error for each host that fails. One that is yet to be prepared is checked then."""
+    nodes_by_version: dict[str, list[NodeSpec]] = {}
+    for node in nodes:
+        if node.name in preparations and preparations[node.name].explain_gap(node) is None:
+            nodes_by_version.setdefault(node.version, []).append(node)
+    failures: dict[str, str] = {}
+    for version, prepared in nodes_by_version.items():
+        installer = resolve_deployment(cluster, version).installer
+        failures.update(installer.check_prepared_hosts(cluster, prepared))
+    wanted = "a host that passes the deployment's own checks"
+    hint = "undo what has changed on the host since it was prepared"
+    return [Finding(name, CHECK, failure, wanted, hint) for name, failure in failures.items()]

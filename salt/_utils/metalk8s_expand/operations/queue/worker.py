@@ -1,7 +1,6 @@
-"""Process the queue of requests to add nodes, one expansion at a time.
+"""Process the queue, one expansion at a time.
 
-"Worker" here means this queue consumer, not a Kubernetes worker node. A request is due if it is
-new, or if its retry delay has passed and it has attempts left.
+Any minion can send a request, for example at every boot, so one only ever adds a new node.
 """
 
 from __future__ import annotations
@@ -12,10 +11,11 @@ from dataclasses import dataclass, field, replace
 from typing import Any, TypedDict
 
 from metalk8s_expand.cluster.config.settings import Settings
-from metalk8s_expand.cluster.workloads.losses import describe_losses
+from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_deployment
+from metalk8s_expand.cluster.nodes.health import is_deployed
+from metalk8s_expand.cluster.workloads.loss_rules import describe_losses
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan, SelectPlan
 from metalk8s_expand.operations.queue.rules import Request, RequestData, format_requests
-from metalk8s_expand.operations.queue.skips import DEPLOYED_CODE, find_skips
 from metalk8s_expand.operations.queue.store import (
     Requests,
     change_requests,
@@ -27,15 +27,24 @@ from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.grouping import build_message_block, render_warnings
 from metalk8s_expand.platform.console.text import Block, build_text_block
 from metalk8s_expand.platform.errors import ExpandError, LockedError
-from metalk8s_expand.platform.hints import Hint
+from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.kubernetes.client import Kube, LeaseClient
-from metalk8s_expand.platform.problems import Problem, ProblemData, serialize_details
+from metalk8s_expand.platform.kubernetes.objects import get_name
+from metalk8s_expand.platform.problems import (
+    Problem,
+    ProblemData,
+    label_with_node,
+    serialize_details,
+)
+from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.locking import rules
 from metalk8s_expand.runs.locking.holder import is_alive
 from metalk8s_expand.runs.reports.render import render_report
 from metalk8s_expand.runs.reports.schema import add_note
+from metalk8s_expand.runs.unfinished_removals import find_left_out
 
 log = logging.getLogger(__name__)
+
 
 # Added to the Lease duration when the worker waits for the lock of a run that appears to be dead.
 LEASE_MARGIN_S = 15.0
@@ -51,6 +60,14 @@ RawReport = dict[str, Any]
 # Runs an expansion. The arguments are the node names, the seconds to wait for the lock, and a
 # function that is called under the lock to select the part of the plan to run.
 RunExpansion = Callable[[Sequence[str], float, SelectPlan], RawReport]
+
+DEPLOYED_CODE = "node-already-deployed"
+
+
+# Process the queue of requests to add nodes, one expansion at a time.
+#
+# "Worker" here means this queue consumer, not a Kubernetes worker node. A request is due if it is
+# new, or if its retry delay has passed and it has attempts left.
 
 
 class WorkerResult(TypedDict):
@@ -282,3 +299,30 @@ def render_requests(result: WorkerResult, skipped: Collection[Problem] = ()) -> 
         names = [request["node"] for request in result["queue"]]
         blocks.append(build_message_block(format_requests(result["queue"]), "requests", names))
     return blocks or [build_text_block("No request is pending.")]
+
+
+# Say which requests to drop.
+#
+# Any minion can send a request, for example at every boot, so one only ever adds a new node.
+
+
+def find_skips(kube: Kube, settings: Settings, names: Sequence[str]) -> dict[str, Problem]:
+    """Return why a request must not change some of these nodes."""
+    record = read_journal(kube)
+    node_objects = {get_name(node_obj): node_obj for node_obj in kube.nodes()}
+    left_out = find_left_out(record, node_objects, settings.nodes)
+    joining = set(record.joining if record else ())
+    skips = {}
+    for name in names:
+        node_obj = node_objects.get(name, {})
+        # Its kubelet reports long before a node's first deployment is over.
+        is_joining = name in joining and is_cordoned_by_deployment(node_obj)
+        if name in left_out:
+            skips[name] = left_out[name]
+        elif is_deployed(node_obj) and not is_joining:
+            message = Hint(
+                "it is already deployed, so a request does not change it; see what it needs: ",
+                build_command("plan", name),
+            )
+            skips[name] = label_with_node(DEPLOYED_CODE, name, message)
+    return skips

@@ -1,22 +1,44 @@
-"""Decide whether an existing Node may be changed to match the node's entry in the pillar."""
+"""Decide whether an existing Node may be changed, and which Pods must be drained first.
+
+Labels and taints ignore disruption budgets.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass
 
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.health import is_deployed
+from metalk8s_expand.cluster.nodes.manifest import Change
 from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
 from metalk8s_expand.cluster.nodes.presence import Presence
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.nodes.termination import is_terminating
+from metalk8s_expand.cluster.workloads import drain_rules, placement
 from metalk8s_expand.deployments.health import versions
+from metalk8s_expand.platform.console.formatting import format_count
+from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.hints import Command, Hint, Text, build_command
-from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels
+from metalk8s_expand.platform.kubernetes.objects import (
+    NodeObject,
+    PodObject,
+    TaintData,
+    get_annotations,
+    get_labels,
+    get_name,
+    get_taints,
+)
 from metalk8s_expand.platform.parsing.addresses import canonicalize
 from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.sanitize import sanitize
 
 REDEPLOY_REQUIRED_CODE = "roles-need-redeploy"
+
+ListPods = Callable[[str], Iterable[PodObject]]
+
+_LABEL_PREFIX = "metadata.labels["
 
 
 def find_blocker(
@@ -135,3 +157,82 @@ def _format_declaration(node_roles: set[str]) -> str:
     if names:
         return f"the profile {' or '.join(names)}"
     return f"roles: [{', '.join(role for role in roles.KNOWN if role in node_roles)}]"
+
+
+# Find the Pods that a change to a Node displaces.
+#
+# Neither a taint nor a label respects disruption budgets, so these Pods have to be drained first.
+
+
+@dataclass(frozen=True)
+class SchedulingChange:
+    """A Node before and after a change of its labels and taints."""
+
+    before: NodeObject
+    after: NodeObject
+
+    @classmethod
+    def create(
+        cls, node: NodeSpec, node_obj: NodeObject, changes: Sequence[Change]
+    ) -> SchedulingChange:
+        wanted = {change.path: change.wanted for change in changes}
+        merged = dict(get_labels(node_obj)) | {
+            path.removeprefix(_LABEL_PREFIX).removesuffix("]"): value
+            for path, value in wanted.items()
+            if path.startswith(_LABEL_PREFIX)
+        }
+        labels = {key: value for key, value in merged.items() if value is not None}
+
+        def is_changed(taint: TaintData) -> bool:
+            return f"spec.taints[{taint['key']}:{taint['effect']}]" in wanted
+
+        kept = [taint for taint in get_taints(node_obj) if not is_changed(taint)]
+        added = filter(is_changed, (taint.as_dict() for taint in node.taints))
+        return cls(node_obj, _build_node(node_obj, labels, [*kept, *added]))
+
+    @property
+    def may_displace(self) -> bool:
+        """Whether any Pod could be affected. Even a new label can break a node affinity."""
+        is_relabeled = get_labels(self.before) != get_labels(self.after)
+        return is_deployed(self.before) and bool(is_relabeled or self._evicting_taints)
+
+    @property
+    def only_drops_labels(self) -> bool:
+        is_subset = get_labels(self.after).items() <= get_labels(self.before).items()
+        return is_subset and get_taints(self.after) == get_taints(self.before)
+
+    @property
+    def _evicting_taints(self) -> list[TaintData]:
+        old = get_taints(self.before)
+        new = [taint for taint in get_taints(self.after) if taint not in old]
+        return [taint for taint in new if taint["effect"] == "NoExecute"]
+
+    def displaces(self, pod: PodObject) -> bool:
+        if drain_rules.MIRROR_ANNOTATION in get_annotations(pod) or drain_rules.has_finished(pod):
+            return False
+        spec = pod.get("spec") or {}
+        # A DaemonSet deletes such a Pod at once. The kubelet rejects any other at its next start:
+        # https://github.com/kubernetes/kubernetes/issues/124586
+        if placement.selects_node(spec, self.before) > placement.selects_node(spec, self.after):
+            return True
+        return not all(placement.tolerates_forever(spec, each) for each in self._evicting_taints)
+
+    def find_displaced(self, list_pods: ListPods) -> list[PodObject]:
+        pods = list_pods(get_name(self.before)) if self.may_displace else ()
+        return [pod for pod in pods if self.displaces(pod) and not is_terminating(pod)]
+
+
+def describe_displaced(pods: Sequence[PodObject]) -> str:
+    names = sorted(sanitize(drain_rules.format_pod_name(pod)) for pod in pods)
+    count = format_count(len(names), "Pod")
+    return f"its new labels or taints displace {count}: {format_first_names(names)}"
+
+
+def _build_node(
+    node_obj: NodeObject, labels: dict[str, str], taints: list[TaintData]
+) -> NodeObject:
+    return {
+        **node_obj,
+        "metadata": {**node_obj["metadata"], "labels": labels},
+        "spec": {**node_obj.get("spec", {}), "taints": taints},
+    }

@@ -32,8 +32,11 @@ from metalk8s_expand.cluster.workloads.recovery import PodFilter
 from metalk8s_expand.cluster.workloads.recovery_rules import DISTURBANCE_ANNOTATION
 from metalk8s_expand.deployments.health import versions
 from metalk8s_expand.operations.registration import ownership_record
-from metalk8s_expand.operations.registration.blockers import find_blocker
-from metalk8s_expand.operations.registration.evictions import SchedulingChange, describe_displaced
+from metalk8s_expand.operations.registration.blockers import (
+    SchedulingChange,
+    describe_displaced,
+    find_blocker,
+)
 from metalk8s_expand.operations.registration.ownership_store import StoredRecord, load_records
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, SettingsError
 from metalk8s_expand.platform.hints import Command, Hint, join_hints

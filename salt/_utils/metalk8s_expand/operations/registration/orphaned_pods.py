@@ -12,12 +12,12 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from functools import partial
 
-from metalk8s_expand.cluster.nodes.drain_rules import (
+from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod, explain_deletion
+from metalk8s_expand.cluster.workloads.drain_rules import (
     format_pod_name,
     get_pod_identity,
     select_pods_to_evict,
 )
-from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod, explain_deletion
 from metalk8s_expand.cluster.workloads.owners import request_each
 from metalk8s_expand.platform.clock import Clock, Task, Wait, poll_problems
 from metalk8s_expand.platform.console.names import format_first_names

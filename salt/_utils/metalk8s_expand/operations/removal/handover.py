@@ -5,7 +5,7 @@ from __future__ import annotations
 from metalk8s_expand.cluster.etcd.members import find_by_peer_url, format_peer_url
 from metalk8s_expand.cluster.hosts import node_ports
 from metalk8s_expand.cluster.nodes import health
-from metalk8s_expand.cluster.nodes.kubelet_monitor import KubeletMonitor
+from metalk8s_expand.cluster.nodes.heartbeats import KubeletMonitor
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.removal.operation import Removal
 from metalk8s_expand.platform.clock import Task, Wait, poll_problems

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.cluster.workloads.losses import Loss
+from metalk8s_expand.cluster.workloads.loss_rules import Loss
 from metalk8s_expand.deployments.interface.departure import Outcome
 from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.platform.hints import Command

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from metalk8s_expand.cluster.nodes import manifest, roles
 from metalk8s_expand.cluster.nodes.manifest import OwnedFields
-from metalk8s_expand.cluster.workloads.losses import Loss, LossCode, format_name
+from metalk8s_expand.cluster.workloads.loss_rules import Loss, LossCode, format_name
 from metalk8s_expand.operations.replacement.rules import Observation
 from metalk8s_expand.platform.kubernetes.objects import (
     NodeObject,

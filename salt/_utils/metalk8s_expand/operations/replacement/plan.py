@@ -10,7 +10,7 @@ from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member, format_peer_url
 from metalk8s_expand.cluster.etcd.quorum import FaultTolerance
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
-from metalk8s_expand.cluster.workloads.losses import Loss
+from metalk8s_expand.cluster.workloads.loss_rules import Loss
 from metalk8s_expand.operations.expansion.planning.plan import ExpansionPreview, Plan
 from metalk8s_expand.operations.expansion.planning.schema import PreviewData
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan

@@ -36,10 +36,10 @@ from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
     read_unfinished_deployments,
 )
 from metalk8s_expand.operations.expansion.verify import network_pods
-from metalk8s_expand.operations.pod_test.image import PodTestImages
 from metalk8s_expand.operations.pod_test.runner import (
     UNREACHABLE_PEER_CODE,
     PodTest,
+    PodTestImages,
     is_node_at_fault,
 )
 from metalk8s_expand.operations.preflight import cluster_checks

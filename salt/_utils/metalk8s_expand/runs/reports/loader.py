@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from metalk8s_expand.cluster.workloads.losses import Loss, load_loss
+from metalk8s_expand.cluster.workloads.loss_rules import Loss, load_loss
 from metalk8s_expand.platform.console.error_text import LoadedError, load_error
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.errors import StoppedError

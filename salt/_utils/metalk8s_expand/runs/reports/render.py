@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from metalk8s_expand.cluster.etcd.snapshot_policy import format_size
-from metalk8s_expand.cluster.workloads.losses import Loss, LossData, describe_losses, load_loss
+from metalk8s_expand.cluster.workloads.loss_rules import Loss, LossData, describe_losses, load_loss
 from metalk8s_expand.platform.console.error_text import LoadedError, render_error, render_next_steps
 from metalk8s_expand.platform.console.formatting import format_count, format_duration
 from metalk8s_expand.platform.console.grouping import (

@@ -17,7 +17,7 @@ import pytest
 
 from metalk8s_expand.cluster.config.preflight import CHECK_NAMES
 from metalk8s_expand.cluster.config.settings import Settings
-from metalk8s_expand.cluster.nodes.preparation import Preparation
+from metalk8s_expand.cluster.nodes.presence import Preparation
 from metalk8s_expand.deployments.interface.host_profile import PackageSet
 from metalk8s_expand.operations.preflight import trials
 from metalk8s_expand.operations.preflight.checks.context import Endpoint

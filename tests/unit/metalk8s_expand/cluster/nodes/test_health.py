@@ -8,7 +8,7 @@ import pytest
 
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes import health, manifest
-from metalk8s_expand.cluster.nodes.member_health import find_member_problems
+from metalk8s_expand.cluster.nodes.health import find_member_problems
 from metalk8s_expand.cluster.nodes.roles import PROFILES
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
 

@@ -15,7 +15,7 @@ from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.snapshot import read_snapshot
 from metalk8s_expand.deployments import detection
 from metalk8s_expand.operations.expansion.planning import planner
-from metalk8s_expand.operations.expansion.planning.minion_checks import (
+from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
     describe_unresponsive_minions,
 )
 from metalk8s_expand.platform.errors import SettingsError, UnreachableError

@@ -28,8 +28,8 @@ from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.builder import add_prepare_step, build_plan
 from metalk8s_expand.operations.expansion.scheduling import scheduler
 from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis
+from metalk8s_expand.operations.expansion.verify.final_checks import wait_for_recovery
 from metalk8s_expand.operations.expansion.verify.node_verification import VERIFY_TIMEOUT_S
-from metalk8s_expand.operations.expansion.verify.recovery import wait_for_recovery
 from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.platform.errors import (
     DeadlineError,

@@ -13,7 +13,7 @@ import salt.config
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.nodes.address_conflicts import ConflictingNode
+from metalk8s_expand.cluster.nodes.presence import ConflictingNode
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.metalk8s import host_profile as metalk8s
 from metalk8s_expand.deployments.standalone import host_profile as standalone

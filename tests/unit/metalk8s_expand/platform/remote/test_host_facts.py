@@ -18,7 +18,7 @@ import mock
 import pytest
 from hypothesis import strategies as st
 
-from metalk8s_expand.operations.preflight.checks.facts import FACTS_SCHEMA
+from metalk8s_expand.operations.preflight.checks.context import FACTS_SCHEMA
 from metalk8s_expand.operations.preflight.facts_request import DEFAULT_REQUEST
 from metalk8s_expand.platform.parsing.schema import find_schema_error
 from metalk8s_expand.platform.remote import host_facts, reset_host

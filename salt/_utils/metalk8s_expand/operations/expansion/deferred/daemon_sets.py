@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from metalk8s_expand.cluster.nodes.selectors import list_blocking_taints, selects_node
 from metalk8s_expand.cluster.nodes.termination import is_terminating
+from metalk8s_expand.cluster.workloads.placement import list_blocking_taints, selects_node
 from metalk8s_expand.platform.kubernetes.objects import (
     DaemonSetObject,
     NodeObject,

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from metalk8s_expand.cluster.hosts import minion_key
 from metalk8s_expand.cluster.nodes import health
-from metalk8s_expand.cluster.nodes.pod_status import explain_containers
+from metalk8s_expand.cluster.nodes.health import explain_containers
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.traits import Traits
 from metalk8s_expand.operations.expansion.deploy import failure_hints

@@ -20,8 +20,11 @@ from metalk8s_expand.operations.expansion.step_table import (
     DeclaredNode,
     reason_to_deploy,
 )
-from metalk8s_expand.operations.registration.blockers import find_blocker
-from metalk8s_expand.operations.registration.evictions import ListPods, SchedulingChange
+from metalk8s_expand.operations.registration.blockers import (
+    ListPods,
+    SchedulingChange,
+    find_blocker,
+)
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject
 from metalk8s_expand.runs.steps import PlannedStep, select_steps
 

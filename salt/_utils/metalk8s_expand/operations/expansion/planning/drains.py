@@ -7,8 +7,7 @@ from dataclasses import replace
 
 from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_us
-from metalk8s_expand.cluster.workloads.loss_rules import Departure
-from metalk8s_expand.cluster.workloads.losses import describe_losses
+from metalk8s_expand.cluster.workloads.loss_rules import Departure, describe_losses
 from metalk8s_expand.cluster.workloads.prediction import predict_losses
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.platform.clock import Clock

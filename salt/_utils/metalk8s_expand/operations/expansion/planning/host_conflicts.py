@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url, format_peer_url
-from metalk8s_expand.cluster.nodes import address_conflicts
+from metalk8s_expand.cluster.nodes import presence
 from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.expansion.installers import get_installer
@@ -92,9 +92,7 @@ def find_address_conflicts(
         if node_obj is None or get_name(node_obj) == node.name:
             continue
         if ADDRESS_CHECK not in settings.get_skipped_checks(node.name):
-            owners[node.name] = address_conflicts.ConflictingNode.from_node(
-                node_obj, settings.nodes
-            )
+            owners[node.name] = presence.ConflictingNode.from_node(node_obj, settings.nodes)
 
     # A reinstalled host and a stopped kubelet look the same in the API, so check the host.
     files = {name: [KUBELET_KUBECONFIG] for name, owner in owners.items() if owner.may_be_replaced}
@@ -103,6 +101,6 @@ def find_address_conflicts(
     for name, owner in owners.items():
         missing_files = responses.get(name)
         is_blank = bool(missing_files) if isinstance(missing_files, list) else None
-        conflict = address_conflicts.explain_conflict(settings.nodes[name], owner, is_blank)
+        conflict = presence.explain_conflict(settings.nodes[name], owner, is_blank)
         blockers[name] = to_problem(conflict)
     return blockers

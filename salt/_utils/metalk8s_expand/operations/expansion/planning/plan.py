@@ -18,7 +18,7 @@ from typing import Any, ClassVar, cast
 from metalk8s_expand.cluster.nodes.manifest import Change
 from metalk8s_expand.cluster.nodes.roles import MASTER, format_label_key
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.cluster.workloads.losses import Consent, Loss
+from metalk8s_expand.cluster.workloads.loss_rules import Consent, Loss
 from metalk8s_expand.deployments.health.pod_network import PodNetworkStatus
 from metalk8s_expand.deployments.interface.traits import Adjustments, EtcdJoin, Traits
 from metalk8s_expand.operations.expansion.planning.schema import (
@@ -37,8 +37,10 @@ from metalk8s_expand.operations.expansion.planning.schema import (
 )
 from metalk8s_expand.operations.expansion.step_reasons import RoleChange
 from metalk8s_expand.operations.preflight.findings import PreflightResult
-from metalk8s_expand.operations.registration.blockers import REDEPLOY_REQUIRED_CODE
-from metalk8s_expand.operations.registration.evictions import SchedulingChange
+from metalk8s_expand.operations.registration.blockers import (
+    REDEPLOY_REQUIRED_CODE,
+    SchedulingChange,
+)
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, SettingsError
 from metalk8s_expand.platform.hints import Command, Hint, Text, build_command, serialize_commands
 from metalk8s_expand.platform.kubernetes.objects import PodObject

@@ -14,7 +14,7 @@ from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_us
 from metalk8s_expand.cluster.nodes.manifest import list_kept_annotations
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot
-from metalk8s_expand.cluster.workloads.losses import Consent
+from metalk8s_expand.cluster.workloads.loss_rules import Consent
 from metalk8s_expand.deployments.cluster_wide.optional_roles import find_role_blockers
 from metalk8s_expand.deployments.health import pod_network, pod_subnets, verification
 from metalk8s_expand.deployments.health.pod_network import ANY_CONDITION

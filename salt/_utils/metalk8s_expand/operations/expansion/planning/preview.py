@@ -14,7 +14,7 @@ from metalk8s_expand.cluster.hosts import unverified_hosts
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot, read_snapshot
 from metalk8s_expand.operations.expansion.options import ExpandOptions, build_expand_command
 from metalk8s_expand.operations.expansion.planning import drains, planner, voter_restarts
-from metalk8s_expand.operations.expansion.planning.minion_checks import (
+from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
     check_ca_minion,
     describe_unresponsive_minions,
 )

@@ -9,7 +9,7 @@ from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes import health, manifest
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_deployment, is_cordoned_by_us
-from metalk8s_expand.cluster.nodes.member_health import find_member
+from metalk8s_expand.cluster.nodes.health import find_member
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.traits import Traits
 from metalk8s_expand.platform.hints import Command, Hint, Text, build_command

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TypedDict
 
-from metalk8s_expand.cluster.workloads.losses import LossData
+from metalk8s_expand.cluster.workloads.loss_rules import LossData
 from metalk8s_expand.deployments.interface.traits import AdjustmentsData
 from metalk8s_expand.operations.preflight.findings import PreflightData
 from metalk8s_expand.platform.errors import ErrorData

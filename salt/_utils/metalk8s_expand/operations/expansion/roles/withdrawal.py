@@ -14,8 +14,8 @@ from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import format_peer_url
 from metalk8s_expand.cluster.nodes import health, manifest, role_files, roles, termination
 from metalk8s_expand.cluster.nodes.cordon import has_claimed_cordon, has_failed_pod_test
-from metalk8s_expand.cluster.nodes.drain_rules import select_pods_to_evict
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.workloads.drain_rules import select_pods_to_evict
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.traits import UNLIST_MASTER
 from metalk8s_expand.operations.expansion.installers import get_installer
@@ -23,7 +23,7 @@ from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
 from metalk8s_expand.operations.expansion.roles.addition import get_unverified_addition
 from metalk8s_expand.operations.learners import Learner
 from metalk8s_expand.operations.registration import node_registration
-from metalk8s_expand.operations.registration.evictions import SchedulingChange
+from metalk8s_expand.operations.registration.blockers import SchedulingChange
 from metalk8s_expand.platform.clock import Task, Wait, retry
 from metalk8s_expand.platform.errors import QuorumError, UnreachableError
 from metalk8s_expand.platform.hints import Hint, Text, join_hints

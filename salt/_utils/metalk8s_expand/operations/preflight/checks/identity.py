@@ -11,11 +11,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from metalk8s_expand.cluster.config.preflight import CheckName
-from metalk8s_expand.cluster.nodes import address_conflicts
+from metalk8s_expand.cluster.nodes import presence
 from metalk8s_expand.operations.preflight.checks.context import (
     CheckContext,
     CheckFailure,
     ExistingNode,
+    HostFacts,
     IdentifierKind,
     MachineIndex,
     Severity,
@@ -25,7 +26,6 @@ from metalk8s_expand.operations.preflight.checks.context import (
     require_fact,
     suggest_as_root,
 )
-from metalk8s_expand.operations.preflight.checks.facts import HostFacts
 from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.parsing.addresses import parse_address
 
@@ -168,7 +168,7 @@ def check_address(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             f"{declared}, also on Node {replaced.name}, which is not installed on this host",
             "a unique one",
-            address_conflicts.build_replacement_hint(host.node, replaced.status),
+            presence.build_replacement_hint(host.node, replaced.status),
             code="address-of-dead-node",
         )
     return _check_known_machines(host) or _check_arp_replies(host)
@@ -193,7 +193,7 @@ def _check_known_machines(host: CheckContext) -> CheckFailure | None:
                 "a unique one",
                 Hint(
                     "give this host another address, or ",
-                    address_conflicts.build_replacement_hint(host.node, owner.status),
+                    presence.build_replacement_hint(host.node, owner.status),
                 ),
                 code="address-of-dead-node",
             )
@@ -319,7 +319,7 @@ def check_renamed(host: CheckContext) -> CheckFailure | None:
     return CheckFailure(
         f"this host is node {existing.name}",
         "a host that is not in the cluster",
-        address_conflicts.build_rename_hint(host.node, existing.status, not has_same_address),
+        presence.build_rename_hint(host.node, existing.status, not has_same_address),
         code="stale-node-renamed",
     )
 

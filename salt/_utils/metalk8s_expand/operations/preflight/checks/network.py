@@ -15,12 +15,12 @@ from metalk8s_expand.operations.preflight.checks.context import (
     CheckFailure,
     ClusterFacts,
     ExistingNode,
+    PathFacts,
     Severity,
     UnknownFactError,
     check,
     require_fact,
 )
-from metalk8s_expand.operations.preflight.checks.facts import PathFacts
 from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.parsing.addresses import (
     find_family_problem,

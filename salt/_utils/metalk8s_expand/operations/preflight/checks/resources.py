@@ -13,12 +13,12 @@ from metalk8s_expand.deployments.interface.host_profile import DiskUsage
 from metalk8s_expand.operations.preflight.checks.context import (
     CheckContext,
     CheckFailure,
+    DirectoryFacts,
     Severity,
     UnknownFactError,
     check,
     require_fact,
 )
-from metalk8s_expand.operations.preflight.checks.facts import DirectoryFacts
 from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes import objects
 from metalk8s_expand.platform.parsing.schema import as_mapping

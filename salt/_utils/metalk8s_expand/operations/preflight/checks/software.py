@@ -22,13 +22,13 @@ from metalk8s_expand.operations.preflight.checks.context import (
     RHEL_FAMILY,
     CheckContext,
     CheckFailure,
+    ServiceState,
     Severity,
     UnknownFactError,
     check,
     require_fact,
     suggest_as_root,
 )
-from metalk8s_expand.operations.preflight.checks.facts import ServiceState
 from metalk8s_expand.platform import dnf_messages
 from metalk8s_expand.platform.hints import Command, Hint
 

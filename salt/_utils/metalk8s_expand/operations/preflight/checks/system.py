@@ -15,12 +15,12 @@ from metalk8s_expand.operations.preflight.checks.context import (
     CheckContext,
     CheckFailure,
     Severity,
+    SysctlFileFacts,
     UnknownFactError,
     check,
     require_fact,
     suggest_as_root,
 )
-from metalk8s_expand.operations.preflight.checks.facts import SysctlFileFacts
 from metalk8s_expand.platform.hints import Command, Hint
 
 # Maps Kubernetes architecture names to the kernel's names.

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import cast
 
+from metalk8s_expand.cluster.workloads.loss_rules import PersistentVolumeObject
 from metalk8s_expand.cluster.workloads.prediction import PERSISTENT_VOLUMES
-from metalk8s_expand.cluster.workloads.volumes import PersistentVolumeObject
 from metalk8s_expand.operations.registration.node_registration import ensure_node_exists
 from metalk8s_expand.platform.kubernetes.client import Kube, drop_managed_fields, explain_forbidden
 

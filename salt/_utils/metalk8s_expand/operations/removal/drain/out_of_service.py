@@ -6,7 +6,8 @@ works while the Node exists, so the removal must not continue before the volumes
 
 from __future__ import annotations
 
-from metalk8s_expand.cluster.nodes import drain_rules, health, manifest
+from metalk8s_expand.cluster.nodes import health, manifest
+from metalk8s_expand.cluster.workloads import drain_rules
 from metalk8s_expand.cluster.workloads.recovery_rules import Disturbance
 from metalk8s_expand.operations.removal import safety_checks
 from metalk8s_expand.operations.removal.drain import steps

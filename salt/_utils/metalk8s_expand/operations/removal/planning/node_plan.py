@@ -8,7 +8,7 @@ from typing import TypedDict
 
 from metalk8s_expand.cluster.etcd.quorum import FaultTolerance
 from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod
-from metalk8s_expand.cluster.workloads.losses import Loss
+from metalk8s_expand.cluster.workloads.loss_rules import Loss
 from metalk8s_expand.operations.removal.planning.blockers import Blocker, build_loss_blockers
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.platform.hints import serialize_commands

@@ -6,7 +6,7 @@ import json
 import os
 
 from metalk8s_expand.cluster.config.preflight import Thresholds
-from metalk8s_expand.operations.preflight.checks.facts import FACTS_SCHEMA
+from metalk8s_expand.operations.preflight.checks.context import FACTS_SCHEMA
 from metalk8s_expand.operations.preflight.facts_request import build_request
 from metalk8s_expand.platform.parsing.schema import find_schema_error
 from metalk8s_expand.platform.remote import host_facts

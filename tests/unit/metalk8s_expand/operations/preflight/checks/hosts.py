@@ -23,10 +23,11 @@ from metalk8s_expand.operations.preflight.checks.context import (
     BgpConnections,
     CheckContext,
     ClusterFacts,
+    CopyResult,
+    DnfResult,
     Endpoint,
     ExistingNode,
 )
-from metalk8s_expand.operations.preflight.checks.facts import CopyResult, DnfResult
 from metalk8s_expand.operations.preflight.findings import Finding
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from tests.unit.metalk8s_expand.operations.preflight.checks import firewalls

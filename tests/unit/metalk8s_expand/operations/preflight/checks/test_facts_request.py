@@ -13,8 +13,7 @@ from hypothesis import strategies as st
 from metalk8s_expand.cluster.config.preflight import Thresholds
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.operations.preflight import findings
-from metalk8s_expand.operations.preflight.checks.context import Endpoint
-from metalk8s_expand.operations.preflight.checks.facts import FACTS_SCHEMA
+from metalk8s_expand.operations.preflight.checks.context import FACTS_SCHEMA, Endpoint
 from metalk8s_expand.operations.preflight.facts_request import DEFAULT_REQUEST, build_request
 from metalk8s_expand.platform.parsing.schema import find_schema_error
 from tests.unit.metalk8s_expand.operations.preflight.checks import hosts

@@ -9,7 +9,7 @@ import mock
 import pytest
 
 from metalk8s_expand.cluster.config.preflight import Thresholds
-from metalk8s_expand.cluster.nodes.address_conflicts import ConflictingNode
+from metalk8s_expand.cluster.nodes.presence import ConflictingNode
 from metalk8s_expand.operations.preflight import peer_ports
 from metalk8s_expand.operations.preflight.checks.context import (
     BgpConnections,

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from metalk8s_expand.cluster.config.preflight import Thresholds
-from metalk8s_expand.cluster.nodes.preparation import Preparation
+from metalk8s_expand.cluster.nodes.presence import Preparation
 from metalk8s_expand.deployments.metalk8s.host_profile import PROFILE
 from metalk8s_expand.operations.preflight.checks.leftovers import MINION_KEY
 from metalk8s_expand.operations.preflight.facts_request import build_request

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from metalk8s_expand.cluster.nodes import drain_rules
-from metalk8s_expand.cluster.nodes.drain_rules import (
+from metalk8s_expand.cluster.nodes.termination import is_terminating
+from metalk8s_expand.cluster.workloads import drain_rules
+from metalk8s_expand.cluster.workloads.drain_rules import (
     format_pod_name,
     get_pod_identity,
     select_pods_to_evict,
 )
-from metalk8s_expand.cluster.nodes.termination import is_terminating
 from tests.fakes.pods import pod
 
 

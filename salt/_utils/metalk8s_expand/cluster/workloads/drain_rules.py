@@ -1,17 +1,20 @@
-"""Decide which Pods a drain evicts, and which workloads they belong to.
-
-The rules are those of ``kubectl drain``. Static Pods stop with their host, and a DaemonSet would
-recreate its Pod, so a drain ignores both.
-"""
+"""Decide which Pods a drain evicts, which workloads they belong to, and why one is not Ready."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import NamedTuple
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
 
 from metalk8s_expand.cluster.nodes.cordon import CORDON_TAINT
+from metalk8s_expand.cluster.nodes.health import (
+    MAX_REASON_LENGTH,
+    explain_failure,
+    is_ready,
+    list_containers,
+)
 from metalk8s_expand.cluster.nodes.termination import is_terminating
 from metalk8s_expand.platform.kubernetes.objects import (
+    Condition,
     OwnerReference,
     PodObject,
     get_annotations,
@@ -29,6 +32,15 @@ Claim = tuple[str, str]
 MIRROR_ANNOTATION = "kubernetes.io/config.mirror"
 FINISHED_PHASES = ("Succeeded", "Failed")
 MAX_NAME_LENGTH = 253
+
+# These events quote the output of a program, which may contain a secret.
+_OUTPUT_EVENTS = ("Unhealthy", "ProbeWarning", "FailedPostStartHook")
+
+
+# Decide which Pods a drain evicts, and which workloads they belong to.
+#
+# The rules are those of ``kubectl drain``. Static Pods stop with their host, and a DaemonSet would
+# recreate its Pod, so a drain ignores both.
 
 
 class Owner(NamedTuple):
@@ -138,3 +150,49 @@ def find_controller(pod: PodObject) -> OwnerReference | None:
     """Return the owner that would recreate the Pod, if there is one."""
     references = get_metadata(pod).get("ownerReferences") or ()
     return next((owner for owner in references if owner.get("controller")), None)
+
+
+def is_up(pod: PodObject) -> bool:
+    return is_ready(pod) and not is_terminating(pod)
+
+
+def explain_pod(pod: PodObject, warning: Mapping[str, Any] | None = None) -> str:
+    """Return why a Pod is not Ready. ``warning`` is its latest Warning event."""
+    return f"Pod {format_pod_name(pod)} {_describe(pod, warning or {})}"
+
+
+def quote(source: Mapping[str, Any]) -> str:
+    """Return the reason and the message of a condition, an event or a status."""
+    parts = [" ".join(str(source[key]).split()) for key in ("reason", "message") if source.get(key)]
+    return sanitize(": ".join(parts).rstrip("."), MAX_REASON_LENGTH)
+
+
+def _describe(pod: PodObject, warning: Mapping[str, Any]) -> str:
+    status = pod.get("status") or {}
+    if status.get("phase") == "Failed":
+        return f"has failed: {quote(status) or explain_failure(pod)}"
+    if not (pod.get("spec") or {}).get("nodeName"):
+        verdict = quote(_get_condition(pod, "PodScheduled")) or "no scheduler has handled it"
+        return f"is Pending: {verdict}"
+    if failure := explain_failure(pod) or _explain_restart(pod):
+        return f"is failing: {failure}"
+    event = "" if warning.get("reason") == "FailedScheduling" else quote(warning)
+    if warning.get("reason") in _OUTPUT_EVENTS:
+        event = ":".join(event.split(":")[:2])
+    detail = event or quote(_get_condition(pod, "Ready")) or "its kubelet has not reported it"
+    return f"is not Ready: {detail}"
+
+
+def _explain_restart(pod: PodObject) -> str:
+    """Describe a container that crashes, but is running at the moment."""
+    for container in list_containers(pod):
+        ended = (container.get("lastState") or {}).get("terminated") or {}
+        if ended.get("exitCode") and not container.get("ready"):
+            name = sanitize(container.get("name"))
+            return f"container {name} has restarted after exiting with code {ended['exitCode']}"
+    return ""
+
+
+def _get_condition(pod: PodObject, kind: str) -> Condition:
+    conditions = (pod.get("status") or {}).get("conditions") or ()
+    return next((each for each in conditions if each.get("type") == kind), Condition())
