@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from metalk8s_expand.platform.hints import Text
+from metalk8s_expand.platform.messages import Text
 
 
 def extract_command(hint: Text) -> str:

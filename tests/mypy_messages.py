@@ -17,10 +17,10 @@ from mypy.types import Instance, Type, UnionType, get_proper_type
 MESSAGE_CLASSES = (
     "metalk8s_expand.platform.errors.ExpandError",
     "metalk8s_expand.platform.errors.InvalidField",
-    "metalk8s_expand.platform.hints.Command",
-    "metalk8s_expand.platform.hints.Hint",
-    "metalk8s_expand.platform.hints.Message",
-    "metalk8s_expand.platform.problems.Problem",
+    "metalk8s_expand.platform.messages.Command",
+    "metalk8s_expand.platform.messages.Hint",
+    "metalk8s_expand.platform.messages.Message",
+    "metalk8s_expand.platform.messages.Problem",
 )
 FLATTENED = ErrorCode("flattened-message", "Keep messages out of plain strings", "General")
 # mypy turns each field of an f-string into a call of ``format``. This is the template of {x!s}.

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from docs.generator.markdown import format_table
 from metalk8s_expand.cluster.workloads import blocked_pods, loss_rules, placement
 from metalk8s_expand.cluster.workloads.recovery_rules import UnrecoveredWorkloadData
-from metalk8s_expand.deployments.interface.saltenv_status import Adjustment, AdjustmentState
+from metalk8s_expand.deployments.interface.traits import Adjustment, AdjustmentState
 from metalk8s_expand.operations.replacement.rules import Order
 from metalk8s_expand.platform.errors import ErrorData, InvalidFieldData
 

@@ -11,8 +11,7 @@ from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.members import format_client_url
 from metalk8s_expand.commands.boundary import state_boundary
 from metalk8s_expand.deployments.standalone.host import etcd_member, fence
-from metalk8s_expand.deployments.standalone.host.etcd_files import MemberFiles
-from metalk8s_expand.deployments.standalone.host.etcd_startup import LocalServer
+from metalk8s_expand.deployments.standalone.host.local_etcd import LocalServer, MemberFiles
 from metalk8s_expand.loader import detect_mixed_installation
 from metalk8s_expand.platform.clock import Clock
 

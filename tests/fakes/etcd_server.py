@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from metalk8s_expand.deployments.standalone.host.etcd_startup import StartupStatus
+from metalk8s_expand.deployments.standalone.host.local_etcd import StartupStatus
 
 STALLED = StartupStatus(starting=True, stalled=True)
 

@@ -22,7 +22,7 @@ from metalk8s_expand.commands.boundary import runner_boundary
 from metalk8s_expand.platform.console.salt_output import build_printable_result
 from metalk8s_expand.platform.console.text import Block, Segment, build_paragraph
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.messages import Problem
 
 def failed():
     document = [Block(build_paragraph("run 1 ", Segment("FAILED", "bad"), ": " + "word " * 20))]

@@ -10,7 +10,7 @@ from saltfactories.manager import FactoriesManager
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.platform.clock import Clock
-from metalk8s_expand.platform.hints import Text
+from metalk8s_expand.platform.messages import Text
 from tests import masters
 from tests.fakes.runner import RunnerCalls
 

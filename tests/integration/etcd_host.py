@@ -18,8 +18,8 @@ from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.etcd.client import Credentials, Etcd
 from metalk8s_expand.cluster.etcd.members import Member, format_client_url
 from metalk8s_expand.deployments.standalone.host import etcd_member
-from metalk8s_expand.deployments.standalone.host.etcd_files import MemberFiles
 from metalk8s_expand.deployments.standalone.host.etcd_member import DesiredMember
+from metalk8s_expand.deployments.standalone.host.local_etcd import MemberFiles
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.parsing import addresses
 from tests.integration.daemons import Daemon

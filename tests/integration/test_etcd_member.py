@@ -17,7 +17,7 @@ import pytest
 from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.nodes.health import PANIC_EXIT_CODE
 from metalk8s_expand.deployments.standalone.host import etcd_member, fence
-from metalk8s_expand.deployments.standalone.host.etcd_files import MemberFiles
+from metalk8s_expand.deployments.standalone.host.local_etcd import MemberFiles
 from metalk8s_expand.operations.expansion.planning.repair_rules import ETCD_WAL_DIRECTORY
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import DeployError, QuorumError, UnreachableError

@@ -30,11 +30,11 @@ from metalk8s_expand.operations.removal.request import RemovalRequest
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import ConflictError, QuorumError
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.messages import Problem
 from metalk8s_expand.runs import context
 from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.output.lines import NOTHING_TO_DO
 from metalk8s_expand.runs.output.progress import Progress
-from metalk8s_expand.runs.output.step_messages import NOTHING_TO_DO
 from tests.fakes.journal import watch_writer
 from tests.fakes.keys import FakeKeys
 from tests.fakes.lock import FakeLock

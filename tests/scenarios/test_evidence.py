@@ -12,7 +12,7 @@ from metalk8s_expand.platform.salt import capacity, minions
 from metalk8s_expand.platform.salt.capacity import ensure_space
 from metalk8s_expand.platform.salt.running_jobs import RunnerProcess
 from metalk8s_expand.runs.locking import holder
-from metalk8s_expand.runs.reports import attempts
+from metalk8s_expand.runs.reports import storage
 from metalk8s_expand.runs.reports.html_report import render_html
 from tests.simulation import situations
 from tests.simulation.cluster import METALK8S
@@ -71,7 +71,7 @@ def test_refused_reactor_pushes_nothing_out(cluster):
     cluster.remove("boot")
     cluster.pillar["max_parallel"] = "many"
 
-    for _ in range(attempts.MAX_STORED_ATTEMPTS + 1):
+    for _ in range(storage.MAX_STORED_ATTEMPTS + 1):
         cluster.call("work")
 
     assert list_exit_codes(cluster) == [0, 5, 2]
@@ -89,7 +89,7 @@ def test_killed_run_has_a_report(cluster):
 
 
 def test_full_disk_does_not_bring_back_the_earlier_success(cluster):
-    with mock.patch.object(attempts, "replace_file", side_effect=OSError(errno.ENOSPC, "full")):
+    with mock.patch.object(storage, "replace_file", side_effect=OSError(errno.ENOSPC, "full")):
         assert cluster.remove("boot")["retcode"] == 5
 
     assert list_exit_codes(cluster) == [0, None]

@@ -8,7 +8,7 @@ import pytest
 from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned
 from metalk8s_expand.cluster.workloads.recovery_rules import DISTURBANCE_ANNOTATION
-from metalk8s_expand.deployments.metalk8s import installer
+from metalk8s_expand.deployments.metalk8s import deployment
 from tests.fakes.pods import EMPTY, pod
 from tests.simulation.cluster import METALK8S, parse_command
 from tests.simulation.outcomes import select_ours
@@ -84,7 +84,7 @@ class TestDeployment:
     def test_drain_of_metalk8s_would_lose_the_pods(self, cluster):
         list_running = start_fragile_pods(cluster)
 
-        with mock.patch.dict(installer.TRAITS.options, clear=True):
+        with mock.patch.dict(deployment.TRAITS.options, clear=True):
             cluster.expand("w-1", redeploy=True)
 
         assert list_running() == []

@@ -8,8 +8,9 @@ from metalk8s_expand.cluster.certificates import collection
 from metalk8s_expand.cluster.hosts import uptime
 from metalk8s_expand.cluster.hosts.minion_key import PENDING
 from metalk8s_expand.cluster.nodes import health, roles
+from metalk8s_expand.deployments import detection
 from metalk8s_expand.deployments.metalk8s import proxies, proxy_reload
-from metalk8s_expand.deployments.standalone import node_pillar, pillar_hosts, sls_names
+from metalk8s_expand.deployments.standalone import node_pillar
 from metalk8s_expand.deployments.standalone import proxies as standalone_proxies
 from metalk8s_expand.operations.pod_test import routes
 from metalk8s_expand.platform.errors import UnreachableError
@@ -104,7 +105,7 @@ class Minions:
             "networks": {"pod": "10.233.0.0/16", "service": "10.96.0.0/12"},
         }
         declared = cluster.read_declaration().nodes.values()
-        hosts = pillar_hosts.collect_hosts(description, declared, list(nodes.values()))
+        hosts = node_pillar.collect_hosts(description, declared, list(nodes.values()))
         servers = node_pillar.list_api_servers(hosts.values())
         machine.proxy = [server["address"] for server in servers]
         machine.proxy_names = [server["name"] for server in servers]
@@ -212,7 +213,7 @@ class Minions:
 
     def _apply_proxy_state(self, machine, sls, keywords):
         cluster = self._cluster
-        is_standalone = sls == sls_names.APISERVER_PROXY
+        is_standalone = sls == detection.APISERVER_PROXY
         if is_standalone == cluster.is_metalk8s or keywords["saltenv"] != cluster.saltenv:
             return [f"No matching sls found for '{sls}' in env '{keywords['saltenv']}'"]
         cluster.record("proxy reloaded" if is_standalone else "proxy restarted", machine.name)

@@ -29,7 +29,7 @@ COMMAND_IN_PROSE = re.compile(
 OWN_COMMAND = "salt-run metalk8s_expand."
 EXEMPT = (
     # It builds our own commands.
-    "platform/hints.py",
+    "platform/messages.py",
     # It marks commands with <code>.
     "runs/reports/html_template.py",
     # These run without the rest of the library.

@@ -10,7 +10,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent / "_utils"))
 
-from metalk8s_expand.deployments.standalone import node_pillar, pillar_hosts
+from metalk8s_expand.deployments.standalone import node_pillar
 from metalk8s_expand.platform.kubernetes.objects import get_name
 
 CLUSTER = Path("/etc/metalk8s/cluster.json")
@@ -19,7 +19,7 @@ CLUSTER = Path("/etc/metalk8s/cluster.json")
 def build_pillar(minion, nodes):
     """Return the pillar, which is empty if the minion is not a node of the cluster."""
     cluster = json.loads(CLUSTER.read_text())["metalk8s"]["cluster"]
-    hosts = pillar_hosts.collect_hosts(cluster, (), nodes)
+    hosts = node_pillar.collect_hosts(cluster, (), nodes)
     return node_pillar.build_node_pillar(minion, cluster, hosts, map(get_name, nodes))
 
 

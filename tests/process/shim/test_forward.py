@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.hints import load_hint
+from metalk8s_expand.platform.messages import load_hint
 from metalk8s_expand_shim.forward import call_plugin
 
 

@@ -14,7 +14,7 @@ import pytest
 
 from bundle import api_runner, build
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.hints import load_hint
+from metalk8s_expand.platform.messages import load_hint
 
 ROOT = Path(__file__).resolve().parents[3]
 

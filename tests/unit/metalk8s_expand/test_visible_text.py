@@ -30,7 +30,7 @@ from metalk8s_expand.platform.sanitize import escape_control_chars, escape_lines
 from metalk8s_expand.platform.ssh import host_keys
 from metalk8s_expand.runs.journal import record as journal_record
 from metalk8s_expand.runs.locking import rules
-from metalk8s_expand.runs.output.log_lines import LogLine
+from metalk8s_expand.runs.output.lines import LogLine
 from metalk8s_expand.runs.output.progress import Progress
 from tests.fakes.clock import FakeClock
 

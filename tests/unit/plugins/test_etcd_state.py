@@ -12,8 +12,8 @@ import mock
 import pytest
 
 from metalk8s_expand.deployments.standalone.host import etcd_member, fence
-from metalk8s_expand.deployments.standalone.host.etcd_files import MemberFiles
 from metalk8s_expand.deployments.standalone.host.etcd_member import DesiredMember
+from metalk8s_expand.deployments.standalone.host.local_etcd import MemberFiles
 from metalk8s_expand.platform.clock import Clock
 from tests import extension
 from tests.fakes.clock import FakeClock

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import salt.exceptions
 
-from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.messages import Problem
 from metalk8s_expand.runs.steps import StepName
 from metalk8s_expand_shim import wire
 

@@ -15,7 +15,6 @@ from metalk8s_expand.cluster.workloads.drain_rules import (
 from metalk8s_expand.cluster.workloads.placement import predict_placement
 from metalk8s_expand.cluster.workloads.recovery_rules import Baseline, explain_shortage, is_short
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN, MERGE_PATCH
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import (
@@ -26,7 +25,7 @@ from metalk8s_expand.platform.kubernetes.objects import (
     get_metadata,
     get_name,
 )
-from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
+from metalk8s_expand.platform.messages import Command, Hint, Problem, label_with_node, to_problem
 
 DEPLOYMENT = "/apis/apps/v1/namespaces/kube-system/deployments/coredns"
 RESTARTED_AT = "kubectl.kubernetes.io/restartedAt"

@@ -26,9 +26,9 @@ from typing import Any, ParamSpec, TypedDict, TypeVar
 from salt.exceptions import CommandExecutionError, SaltClientError, SaltException
 
 from metalk8s_expand.platform import tracebacks
-from metalk8s_expand.platform.console.error_text import render_error
-from metalk8s_expand.platform.console.launcher_form import adapt_result
+from metalk8s_expand.platform.console.messages import render_error
 from metalk8s_expand.platform.console.salt_output import (
+    adapt_result,
     build_printable_result,
     hide_resource_warnings,
     uses_default_outputter,

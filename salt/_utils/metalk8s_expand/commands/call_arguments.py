@@ -12,7 +12,7 @@ from metalk8s_expand.cluster.config.node_entry import NODE_KEYS
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE
 from metalk8s_expand.commands.boundary import OMITTED
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
-from metalk8s_expand.platform.hints import Command, Hint, build_command
+from metalk8s_expand.platform.messages import Command, Hint, build_command
 from metalk8s_expand.platform.parsing import addresses, scalars
 from metalk8s_expand.runs.options import list_optional_flags
 

@@ -18,7 +18,7 @@ from metalk8s_expand.platform.console.salt_output import build_printable_result,
 from metalk8s_expand.platform.console.terminal import OperatorTerminal
 from metalk8s_expand.platform.console.text import Block
 from metalk8s_expand.platform.errors import SettingsError, StoppedError
-from metalk8s_expand.platform.hints import Hint, Text
+from metalk8s_expand.platform.messages import Hint, Text
 from metalk8s_expand.platform.salt.event_bus import EventBus
 from metalk8s_expand.platform.sanitize import escape_lines
 from metalk8s_expand.runs.output.progress import Progress

@@ -12,7 +12,7 @@ from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.platform import signals
 from metalk8s_expand.platform.errors import ExpandError, StoppedError
-from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.messages import Command, Hint
 from metalk8s_expand.platform.signals import SignalFlag
 from metalk8s_expand.runs import orphaned_jobs, slow_master
 from metalk8s_expand.runs.context import RunContext
@@ -21,8 +21,7 @@ from metalk8s_expand.runs.journal.writer import JournalWriter
 from metalk8s_expand.runs.locking.holder import describe_this_process
 from metalk8s_expand.runs.locking.lock import FOLLOW_HINT, Lock, acquire
 from metalk8s_expand.runs.output import events
-from metalk8s_expand.runs.output.progress import Progress
-from metalk8s_expand.runs.output.wait_notice import WaitNotice
+from metalk8s_expand.runs.output.progress import Progress, WaitNotice
 
 log = logging.getLogger(__name__)
 

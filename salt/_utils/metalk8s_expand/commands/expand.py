@@ -24,12 +24,12 @@ from metalk8s_expand.operations.expansion.request import (
 )
 from metalk8s_expand.operations.learners import InheritedLearners
 from metalk8s_expand.platform.console.text import Block
-from metalk8s_expand.platform.hints import Command
+from metalk8s_expand.platform.messages import Command
 from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.options import parse_options
 from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH
-from metalk8s_expand.runs.result import OperationResult
+from metalk8s_expand.runs.reports.report import OperationResult
 
 
 def plan(ctx: CommandContext, arguments: Mapping[str, Any]) -> Result:

@@ -26,19 +26,26 @@ from metalk8s_expand.platform.errors import (
     SettingsError,
     raise_if_error,
 )
-from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.messages import Command, Hint
 from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.context import RunContext, describe_failure
 from metalk8s_expand.runs.options import RunOptions
 from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH
 from metalk8s_expand.runs.reports import current_notes
-from metalk8s_expand.runs.reports.attempts import Attempt, is_saved
-from metalk8s_expand.runs.reports.phases import PhaseLog, PhaseName
 from metalk8s_expand.runs.reports.render import render_report
-from metalk8s_expand.runs.reports.schema import ClusterChangeData
-from metalk8s_expand.runs.reports.storage import read_cluster_state, save_report
-from metalk8s_expand.runs.reports.versions import read_versions
-from metalk8s_expand.runs.result import OperationResult
+from metalk8s_expand.runs.reports.report import (
+    ClusterChangeData,
+    OperationResult,
+    PhaseLog,
+    PhaseName,
+)
+from metalk8s_expand.runs.reports.storage import (
+    Attempt,
+    is_saved,
+    read_cluster_state,
+    read_versions,
+    save_report,
+)
 
 RUN_FUNCTIONS = ("add_node", "expand", "prepare", "remove_node", "replace_node", "work")
 

@@ -27,9 +27,8 @@ from metalk8s_expand.platform.errors import (
     SettingsError,
     UnreachableError,
 )
-from metalk8s_expand.platform.hints import Hint
+from metalk8s_expand.platform.messages import Hint, to_problem
 from metalk8s_expand.platform.parsing.reader import suggest
-from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.remote import read_logs
 from metalk8s_expand.platform.salt import orchestration_result
 from metalk8s_expand.platform.salt.minions import Minions

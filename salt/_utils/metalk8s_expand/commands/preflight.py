@@ -29,10 +29,15 @@ from metalk8s_expand.operations.preflight.render import (
     render_preflight,
     render_ssh,
 )
-from metalk8s_expand.platform.console.launcher_form import adapt_text
+from metalk8s_expand.platform.console.salt_output import adapt_text
 from metalk8s_expand.platform.errors import ExpandError, UnreachableError
-from metalk8s_expand.platform.hints import Hint, build_command
-from metalk8s_expand.platform.problems import serialize_details, serialize_texts, to_problem
+from metalk8s_expand.platform.messages import (
+    Hint,
+    build_command,
+    serialize_details,
+    serialize_texts,
+    to_problem,
+)
 from metalk8s_expand.platform.remote.redact_logs import redact
 from metalk8s_expand.platform.sanitize import escape_jinja
 from metalk8s_expand.platform.ssh import client

@@ -21,12 +21,12 @@ from metalk8s_expand.operations.preflight import hosts as preflight_hosts
 from metalk8s_expand.operations.preparation import planner, workflow
 from metalk8s_expand.operations.preparation.render import render_plan
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.hints import Command, build_command
 from metalk8s_expand.platform.kubernetes.objects import get_name
+from metalk8s_expand.platform.messages import Command, build_command
 from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.options import collect_arguments, parse_options
-from metalk8s_expand.runs.result import OperationResult
+from metalk8s_expand.runs.reports.report import OperationResult
 
 
 def prepare(ctx: CommandContext, arguments: Mapping[str, Any]) -> Result:

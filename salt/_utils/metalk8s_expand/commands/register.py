@@ -27,8 +27,7 @@ from metalk8s_expand.operations.registration.description import (
     select_names,
 )
 from metalk8s_expand.platform.errors import ConflictError, raise_if_error
-from metalk8s_expand.platform.hints import Hint, build_command
-from metalk8s_expand.platform.problems import label_with_node
+from metalk8s_expand.platform.messages import Hint, build_command, label_with_node
 from metalk8s_expand.platform.salt.master import get_pillar_id
 from metalk8s_expand.platform.salt.pillar import PILLAR_KEY, read_declared_pillar
 from metalk8s_expand.platform.sanitize import escape_control_chars, escape_jinja

@@ -10,12 +10,11 @@ from metalk8s_expand.cluster.config import arguments
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.platform.errors import ExpandError, SettingsError, UnreachableError
-from metalk8s_expand.platform.hints import Hint, build_command
+from metalk8s_expand.platform.messages import Hint, build_command, to_problem
 from metalk8s_expand.platform.parsing import scalars
-from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.runs.journal.reader import read_journal
-from metalk8s_expand.runs.reports import attempts
+from metalk8s_expand.runs.reports import storage
 from metalk8s_expand.runs.reports.loader import load_report
 from metalk8s_expand.runs.reports.render import render_stored_report
 from metalk8s_expand.runs.reports.storage import save_html_report
@@ -55,7 +54,7 @@ def report(
 
 def _read_report(ctx: CommandContext, run: str | None) -> tuple[str, Result]:
     """Return the ID and the stored report of the given run, or of the latest one."""
-    report_paths = attempts.index_all(ctx.opts) if run else attempts.index_latest(ctx.opts, 1)
+    report_paths = storage.index_all(ctx.opts) if run else storage.index_latest(ctx.opts, 1)
     # Salt's command line turns a run ID into an integer.
     run_id = str(run) if run else next(reversed(report_paths), "")
     if not report_paths and not run:

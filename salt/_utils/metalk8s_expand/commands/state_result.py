@@ -10,7 +10,7 @@ from metalk8s_expand.operations.expansion.planning.render import render_plan
 from metalk8s_expand.operations.expansion.planning.schema import PreviewData
 from metalk8s_expand.operations.expansion.step_table import EXPANSION_STEPS
 from metalk8s_expand.platform.console.text import render_text
-from metalk8s_expand.platform.hints import build_command
+from metalk8s_expand.platform.messages import build_command
 from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH
 from metalk8s_expand.runs.reports.render import render_report
 

@@ -46,13 +46,14 @@ from metalk8s_expand.operations.status.schema import (
     PreparedHostData,
     StatusData,
 )
-from metalk8s_expand.platform.console.launcher_form import adapt_text
+from metalk8s_expand.platform.console.salt_output import adapt_text
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.hints import Hint, Text
 from metalk8s_expand.platform.kubernetes.client import find_kubeconfig
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels
-from metalk8s_expand.platform.problems import (
+from metalk8s_expand.platform.messages import (
+    Hint,
     Problem,
+    Text,
     serialize_details,
     serialize_texts,
     to_problem,
@@ -71,7 +72,7 @@ from metalk8s_expand.runs.journal.reader import (
 )
 from metalk8s_expand.runs.locking.holder import describe_this_process
 from metalk8s_expand.runs.locking.stop import render_stop, request_stop
-from metalk8s_expand.runs.reports import attempts
+from metalk8s_expand.runs.reports import storage
 
 MAX_HISTORY_ENTRIES = 10
 MAX_RUN_IDS = 20
@@ -173,8 +174,8 @@ def status(
         "prepared_hosts": prepared,
         "queue": list_requests(kube),
         # The IDs of earlier runs. "history" has their summaries, and "now" is the active run.
-        "runs": list(attempts.index_latest(ctx.opts, MAX_RUN_IDS)),
-        "history": attempts.list_recent_runs(ctx.opts, MAX_HISTORY_ENTRIES),
+        "runs": list(storage.index_latest(ctx.opts, MAX_RUN_IDS)),
+        "history": storage.list_recent_runs(ctx.opts, MAX_HISTORY_ENTRIES),
         "now": current_run,
         "configuration": {
             "kubeconfig": kubeconfig.as_dict(),
@@ -188,7 +189,7 @@ def status(
         data["retcode"] = error.retcode
         data["error"] = error.as_dict()
     problems = [problem for node in nodes.values() for problem in node.problems]
-    command = attempts.find_command(ctx.opts, current_run["run"]) if current_run else None
+    command = storage.find_command(ctx.opts, current_run["run"]) if current_run else None
     listing = render_current_run(current_run, command)
     return ctx.render(
         lambda _: render_status(data, error, problems, warnings, listing, verbose), data

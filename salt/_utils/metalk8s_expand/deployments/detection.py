@@ -11,9 +11,11 @@ from functools import cache
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
-from metalk8s_expand.deployments.standalone.sls_names import RENEWAL
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, format_saltenv
+
+RENEWAL = "metalk8s.orchestrate.renew_certificates"
+APISERVER_PROXY = "metalk8s.roles.node.apiserver_proxy"
 
 
 def is_standalone(cluster: ClusterContext, version: str) -> bool:

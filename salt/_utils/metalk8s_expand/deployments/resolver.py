@@ -1,13 +1,19 @@
-"""Select the deployment of a version."""
+"""Select the deployment of a version, and check that it supports what is declared."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments import detection
 from metalk8s_expand.deployments.interface.deployment import Deployment
 from metalk8s_expand.deployments.metalk8s.deployment import MetalK8s
+from metalk8s_expand.deployments.metalk8s.releases import OPTIONAL_ROLES
 from metalk8s_expand.deployments.standalone.deployment import Standalone
+from metalk8s_expand.platform.salt import saltenv
+from metalk8s_expand.platform.salt.file_server import FileServer
 
 _METALK8S = MetalK8s()
 _STANDALONE = Standalone()
@@ -27,3 +33,28 @@ def ensure_deployable(cluster: ClusterContext, settings: Settings) -> None:
     """Raise SettingsError if a node's deployment does not support its declaration."""
     for deployment in DEPLOYMENTS:
         deployment.ensure_supported(cluster, settings)
+
+
+def find_role_blockers(files: FileServer, nodes: Sequence[NodeSpec]) -> dict[str, str]:
+    """Return a message for each node whose saltenv lacks one of its roles, by node name.
+
+    Only optional roles such as ``registry`` are checked, since not every MetalK8s version has them.
+    """
+    blockers = {}
+    for node in nodes:
+        saltenv_name = saltenv.format_saltenv(node.version)
+        missing = [
+            role
+            for role in node.roles
+            if role in OPTIONAL_ROLES
+            and not OPTIONAL_ROLES[role].exists(files.has_sls, node.version)
+        ]
+        # A saltenv that cannot deploy at all is reported by find_saltenv_blockers, more helpfully.
+        if missing and files.has_sls(saltenv.ORCHESTRATION, saltenv_name):
+            hint = "remove it from" if len(missing) < len(node.roles) else "replace it with node in"
+            blockers[node.name] = (
+                f"{node.name} is declared with the role {', '.join(missing)}, which the saltenv"
+                f" {saltenv_name} does not have: {hint} the node's roles, or first upgrade the"
+                " cluster to a version of MetalK8s that has it"
+            )
+    return blockers

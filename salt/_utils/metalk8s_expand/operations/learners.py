@@ -31,12 +31,18 @@ from metalk8s_expand.platform.errors import (
     QuorumError,
     UnreachableError,
 )
-from metalk8s_expand.platform.hints import Hint, Text, join_hints
-from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
+from metalk8s_expand.platform.messages import (
+    Hint,
+    Problem,
+    Text,
+    join_hints,
+    label_with_node,
+    to_problem,
+)
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.record import JournalRecord
 from metalk8s_expand.runs.operation import Operation
-from metalk8s_expand.runs.output.wait_notice import WaitNotice
+from metalk8s_expand.runs.output.progress import WaitNotice
 
 log = logging.getLogger(__name__)
 

@@ -15,8 +15,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from metalk8s_expand.platform.errors import DeadlineError, ExpandError
-from metalk8s_expand.platform.hints import Text
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.messages import Problem, Text, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 
 log = logging.getLogger(__name__)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.messages import Command, Hint
 
 UNAVAILABLE_REPOSITORY = r"metadata for repo(?:sitory)? ['\"](?P<subject>\w[\w.:-]*)"
 SKIPPED_REPOSITORIES = "Ignoring repositories"

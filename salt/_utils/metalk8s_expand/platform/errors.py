@@ -6,15 +6,17 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final, TypedDict
 
-from metalk8s_expand.platform.hints import (
+from metalk8s_expand.platform.messages import (
     RUNNER_PREFIX,
     Command,
     Hint,
+    Problem,
+    ProblemData,
     Text,
     join_hints,
     serialize_commands,
+    to_problem,
 )
-from metalk8s_expand.platform.problems import Problem, ProblemData, to_problem
 from metalk8s_expand.platform.remote.redact_logs import redact
 from metalk8s_expand.platform.sanitize import (
     MAX_TEXT_LENGTH,

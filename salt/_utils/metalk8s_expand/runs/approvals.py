@@ -14,8 +14,7 @@ from typing import Any
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.platform.errors import ConflictError
-from metalk8s_expand.platform.hints import Command, Hint
-from metalk8s_expand.platform.problems import to_problem
+from metalk8s_expand.platform.messages import Command, Hint, to_problem
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.plans import BasePlan, hash_request

@@ -17,14 +17,12 @@ from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.child_process import forbid_forks
 from metalk8s_expand.platform.clock import Clock, TickingClock
 from metalk8s_expand.platform.errors import ExpandError, StoppedError
-from metalk8s_expand.platform.hints import Command, Hint, Text
-from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.messages import Command, Hint, Problem, Text
 from metalk8s_expand.platform.sanitize import escape_control_chars
 from metalk8s_expand.platform.signals import SignalFlag
 from metalk8s_expand.runs.journal.writer import JournalWriter
 from metalk8s_expand.runs.locking.lock import Lock
-from metalk8s_expand.runs.output.progress import Progress
-from metalk8s_expand.runs.output.wait_notice import WaitNotice
+from metalk8s_expand.runs.output.progress import Progress, WaitNotice
 from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)

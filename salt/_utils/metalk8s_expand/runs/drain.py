@@ -28,11 +28,10 @@ from metalk8s_expand.cluster.workloads.recovery_rules import Baseline, Disturban
 from metalk8s_expand.platform.clock import Pending, Task, Wait, retry
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.errors import ConflictError, DeadlineError, DeployError
-from metalk8s_expand.platform.hints import Hint, Text
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject
-from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.messages import Hint, Problem, Text
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.output.wait_notice import WaitNotice, describe_problems
+from metalk8s_expand.runs.output.progress import WaitNotice, describe_problems
 from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)

@@ -20,10 +20,9 @@ from metalk8s_expand.platform.errors import (
     LockedError,
     StoppedError,
 )
-from metalk8s_expand.platform.hints import Text, build_command, join_hints
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.messages import Problem, Text, build_command, join_hints, to_problem
 from metalk8s_expand.runs.context import RunContext, describe_failure
-from metalk8s_expand.runs.output import step_messages
+from metalk8s_expand.runs.output import lines
 from metalk8s_expand.runs.output.events import StepState
 from metalk8s_expand.runs.reports.report import NodeReport, Report, StepResult, build_skip_note
 from metalk8s_expand.runs.steps import Step, StepName, StepOutcome
@@ -134,7 +133,7 @@ class Operation:
         started_at = clock.now()
         started_monotonic = clock.monotonic()
         self._start_times.setdefault(node, started_monotonic)
-        if message := step_messages.START_MESSAGES.get(step):
+        if message := lines.START_MESSAGES.get(step):
             progress(node, step, message, is_step_boundary=True)
         progress.step(node, step, StepState.STARTED)
         try:
@@ -147,7 +146,7 @@ class Operation:
         except Exception as error:
             elapsed = clock.monotonic() - started_monotonic
             self.record(node, StepResult(step, started_at, elapsed, ok=False))
-            progress(node, step, step_messages.describe_failure(error, elapsed))
+            progress(node, step, lines.describe_failure(error, elapsed))
             progress.step(node, step, StepState.FAILED, elapsed, self.jobs.get((node, step)), error)
             raise
 
@@ -155,7 +154,7 @@ class Operation:
         self.record(node, StepResult(step, started_at, elapsed, ok=True, detail=detail or ""))
         if detail:
             log.debug("node %s: result of %s: %r", node, step, detail)
-        if message := step_messages.describe_success(step, detail or "", elapsed):
+        if message := lines.describe_success(step, detail or "", elapsed):
             progress(node, step, message)
         progress.step(node, step, StepState.DONE, elapsed, self.jobs.get((node, step)))
 
@@ -163,7 +162,7 @@ class Operation:
         """Print the last line about a node, with the time since its first step."""
         now = self.run.clock.monotonic()
         elapsed = now - self._start_times.pop(node, now)
-        message = step_messages.append_duration(message, elapsed)
+        message = lines.append_duration(message, elapsed)
         self.run.progress(node, "", message, is_step_boundary=True)
 
     def record(self, node: str, step: StepResult) -> None:

@@ -25,7 +25,7 @@ from metalk8s_expand.cluster.config.arguments import (
 )
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
-from metalk8s_expand.platform.problems import to_problem
+from metalk8s_expand.platform.messages import to_problem
 
 T = TypeVar("T")
 # Receives an argument's name and value. Returns the parsed value, or raises SettingsError.

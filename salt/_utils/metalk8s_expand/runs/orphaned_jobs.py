@@ -24,10 +24,9 @@ from metalk8s_expand.platform.clock import (
     run_task,
 )
 from metalk8s_expand.platform.errors import LockedError
-from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import get_name
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.messages import Command, Hint, Problem, build_command, to_problem
 from metalk8s_expand.platform.salt import running_jobs
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.context import RunContext

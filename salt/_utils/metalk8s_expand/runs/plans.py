@@ -18,8 +18,7 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.workloads.loss_rules import Loss, find_unapproved
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.hints import Hint, Text
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.messages import Hint, Problem, Text, to_problem
 
 # How many characters of a digest the terminal shows.
 SHORT_DIGEST_LENGTH = 12

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, TypedDict
 
 from metalk8s_expand.platform.enums import StrEnum
-from metalk8s_expand.platform.hints import Text
+from metalk8s_expand.platform.messages import Text
 
 
 class StepName(StrEnum):

@@ -11,9 +11,15 @@ from dataclasses import dataclass
 
 from metalk8s_expand.cluster.nodes import cordon, health, manifest, termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.platform.hints import Command, Hint, Text, build_command
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_uid
-from metalk8s_expand.platform.problems import Problem, label_with_node
+from metalk8s_expand.platform.messages import (
+    Command,
+    Hint,
+    Problem,
+    Text,
+    build_command,
+    label_with_node,
+)
 from metalk8s_expand.runs.journal.record import DepartedHost, JournalRecord, RemovalIntent
 from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH, compute_digest
 

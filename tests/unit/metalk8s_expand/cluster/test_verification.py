@@ -17,7 +17,7 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot, read_snapshot
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.platform.errors import DeployError, QuorumError
-from metalk8s_expand.platform.problems import Problem, serialize_texts
+from metalk8s_expand.platform.messages import Problem, serialize_texts
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.etcd_members import FakeEtcd, dead_etcd, voter

@@ -5,10 +5,10 @@ from types import SimpleNamespace
 import pytest
 
 from metalk8s_expand.cluster.nodes import roles
-from metalk8s_expand.deployments.cluster_wide.optional_roles import find_role_blockers
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.deployments.metalk8s.adjustments import rules
 from metalk8s_expand.deployments.metalk8s.adjustments.state_calls import Call
+from metalk8s_expand.deployments.resolver import find_role_blockers
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION
 
 NAMES = ("new", "old")

@@ -9,11 +9,11 @@ import mock
 import pytest
 
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.deployments.detection import RENEWAL
 from metalk8s_expand.deployments.metalk8s.deployment import MetalK8s
 from metalk8s_expand.deployments.metalk8s.releases import Sls
 from metalk8s_expand.deployments.resolver import resolve_deployment
 from metalk8s_expand.deployments.standalone.deployment import Standalone
-from metalk8s_expand.deployments.standalone.sls_names import RENEWAL
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.salt.file_server import FileServer
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION

@@ -7,7 +7,7 @@ import pytest
 from bundle import launcher
 from metalk8s_expand.commands.boundary import runner_boundary
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.messages import Command, Hint
 
 
 @pytest.fixture(autouse=True)

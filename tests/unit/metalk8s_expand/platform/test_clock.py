@@ -15,7 +15,7 @@ from metalk8s_expand.platform.errors import (
     SettingsError,
     UnreachableError,
 )
-from metalk8s_expand.platform.problems import to_problem
+from metalk8s_expand.platform.messages import to_problem
 from tests.fakes.clock import FakeClock
 
 

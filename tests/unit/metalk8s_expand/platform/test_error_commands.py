@@ -3,7 +3,7 @@
 import pytest
 
 from metalk8s_expand.platform import errors
-from metalk8s_expand.platform.hints import Hint, build_command
+from metalk8s_expand.platform.messages import Hint, build_command
 
 COMMAND = build_command("status")
 

@@ -11,7 +11,7 @@ import pytest
 
 from metalk8s_expand.platform import documentation, errors
 from metalk8s_expand.platform.documentation import locate_document
-from metalk8s_expand.platform.problems import to_problem
+from metalk8s_expand.platform.messages import to_problem
 
 
 @pytest.mark.parametrize(

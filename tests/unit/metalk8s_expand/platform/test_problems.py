@@ -12,8 +12,17 @@ from metalk8s_expand.platform.errors import (
     InvalidField,
     SettingsError,
 )
-from metalk8s_expand.platform.hints import Command, Hint, build_command, chain_commands, load_hint
-from metalk8s_expand.platform.problems import Problem, describe_node, label_with_node, to_problem
+from metalk8s_expand.platform.messages import (
+    Command,
+    Hint,
+    Problem,
+    build_command,
+    chain_commands,
+    describe_node,
+    label_with_node,
+    load_hint,
+    to_problem,
+)
 from metalk8s_expand.platform.salt import cache
 from tests.fakes.runner import node
 from tests.fakes.runner_scenarios import MakeRunner, everyone

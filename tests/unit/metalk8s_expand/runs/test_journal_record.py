@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from metalk8s_expand.runs.journal import record as journal_record
 from metalk8s_expand.runs.journal.record import JournalRecord, StepInProgress
-from metalk8s_expand.runs.output.log_lines import LogLine, NodeUpdate
+from metalk8s_expand.runs.output.lines import LogLine, NodeUpdate
 from tests.fakes.journal import writer
 from tests.fakes.kube import FakeKube
 

@@ -15,7 +15,7 @@ from metalk8s_expand.platform.clock import TickingClock
 from metalk8s_expand.platform.console.terminal import RedrawnLines
 from metalk8s_expand.runs.output import live_display, progress
 from metalk8s_expand.runs.output.events import StepState
-from metalk8s_expand.runs.output.log_lines import LogLine, NodeUpdate
+from metalk8s_expand.runs.output.lines import LogLine, NodeUpdate
 from metalk8s_expand.runs.output.progress import Progress
 from tests.fakes.clock import FakeClock
 from tests.fakes.journal import writer

@@ -11,7 +11,7 @@ from metalk8s_expand.platform.errors import DeadlineError
 from metalk8s_expand.runs.journal.reader import describe_current_run, follow_run, render_current_run
 from metalk8s_expand.runs.locking.lock import acquire
 from metalk8s_expand.runs.locking.stop import render_stop, request_stop
-from metalk8s_expand.runs.output.log_lines import LogLine
+from metalk8s_expand.runs.output.lines import LogLine
 from tests.fakes.clock import FakeClock
 from tests.fakes.journal import writer
 from tests.fakes.kube import FakeKube

@@ -14,7 +14,7 @@ from metalk8s_expand.cluster.certificates.expiry import (
     find_format_error,
 )
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.hints import Hint, Text, join_hints, serialize_commands
+from metalk8s_expand.platform.messages import Hint, Text, join_hints, serialize_commands
 from metalk8s_expand.platform.salt import orchestration_result
 from metalk8s_expand.platform.salt.minions import BATCH_SIZE, Minions, Silence
 from metalk8s_expand.platform.sanitize import sanitize_json

@@ -10,11 +10,10 @@ from typing import Any, TypedDict
 from metalk8s_expand.cluster.certificates import signing_policies
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.enums import StrEnum
-from metalk8s_expand.platform.hints import Command, Hint, Text
+from metalk8s_expand.platform.messages import Command, Hint, Problem, Text, to_problem
 from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.parsing.reader import Reader
 from metalk8s_expand.platform.parsing.schema import derive_schema, find_schema_error
-from metalk8s_expand.platform.problems import Problem, to_problem
 
 # The saltenv of each node whose version is known.
 SaltenvsByNode = Mapping[str, str]

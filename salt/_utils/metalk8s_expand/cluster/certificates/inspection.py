@@ -20,7 +20,7 @@ from metalk8s_expand.cluster.certificates.expiry import (
 )
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import DeployError
-from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.messages import Command, Hint
 from metalk8s_expand.platform.remote import host_facts, read_certificates
 
 log = logging.getLogger(__name__)

@@ -20,8 +20,7 @@ from metalk8s_expand.cluster.certificates.signing_policies import CertificateCon
 from metalk8s_expand.cluster.certificates.x509 import Certificate
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
 from metalk8s_expand.platform.files import replace_file
-from metalk8s_expand.platform.hints import Hint
-from metalk8s_expand.platform.problems import to_problem
+from metalk8s_expand.platform.messages import Hint, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 
 log = logging.getLogger(__name__)

@@ -10,9 +10,15 @@ from typing import Any
 
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE, PILLAR, Settings
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
-from metalk8s_expand.platform.hints import Hint, Text, build_command, join_hints
+from metalk8s_expand.platform.messages import (
+    Hint,
+    Problem,
+    Text,
+    build_command,
+    join_hints,
+    to_problem,
+)
 from metalk8s_expand.platform.parsing.reader import join_names, suggest, suggest_names
-from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.remote.redact_logs import REDACTED
 from metalk8s_expand.platform.sanitize import redact_json
 

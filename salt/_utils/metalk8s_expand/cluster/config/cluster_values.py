@@ -12,8 +12,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypedDict
 
+from metalk8s_expand.platform.messages import Problem, to_problem
 from metalk8s_expand.platform.parsing.schema import as_mapping
-from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 
 CONTROL_PLANE = "networks.control_plane"

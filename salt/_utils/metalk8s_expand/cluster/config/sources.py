@@ -22,8 +22,7 @@ from metalk8s_expand.cluster.config.settings import (
 )
 from metalk8s_expand.pillar_guard.isolation import is_guard
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
-from metalk8s_expand.platform.hints import Hint, build_command
-from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.messages import Hint, Problem, build_command
 from metalk8s_expand.platform.salt.master import get_pillar_id
 from metalk8s_expand.platform.salt.pillar import (
     PILLAR_KEY,

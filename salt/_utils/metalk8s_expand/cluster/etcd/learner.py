@@ -17,7 +17,7 @@ from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url
 from metalk8s_expand.platform.clock import Clock, Pending, Wait, retry_until
 from metalk8s_expand.platform.errors import ConflictError, UnreachableError
-from metalk8s_expand.platform.problems import to_problem
+from metalk8s_expand.platform.messages import to_problem
 
 REMOVAL_TIMEOUT_S = 30.0
 LOG_LOCATION = "/var/log/pods/kube-system_etcd-*/etcd/*.log on the node"

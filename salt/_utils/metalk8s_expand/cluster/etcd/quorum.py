@@ -19,8 +19,14 @@ from typing import TypedDict
 
 from metalk8s_expand.cluster.etcd.members import CLIENT_PORT, PKI_DIRECTORY, Alarm, Member
 from metalk8s_expand.platform.console.formatting import format_count
-from metalk8s_expand.platform.hints import Command, Hint, build_command, chain_commands
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.messages import (
+    Command,
+    Hint,
+    Problem,
+    build_command,
+    chain_commands,
+    to_problem,
+)
 
 # The number of Raft log entries by which a learner may trail when it is promoted. etcd itself
 # requires only 90% of the leader's index, which is far behind if the log is long.

@@ -16,7 +16,7 @@ from metalk8s_expand.cluster.etcd import snapshot_policy
 from metalk8s_expand.cluster.etcd.snapshot_policy import format_size
 from metalk8s_expand.platform.errors import ConflictError, PreflightError
 from metalk8s_expand.platform.files import open_replacement
-from metalk8s_expand.platform.hints import Command, Hint, Text
+from metalk8s_expand.platform.messages import Command, Hint, Text
 from metalk8s_expand.platform.sanitize import escape_control_chars
 
 log = logging.getLogger(__name__)

@@ -36,8 +36,8 @@ from metalk8s_expand.platform.errors import (
     QuorumError,
     UnreachableError,
 )
+from metalk8s_expand.platform.messages import to_problem
 from metalk8s_expand.platform.parsing.addresses import is_ipv6
-from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.sanitize import escape_control_chars
 
 log = logging.getLogger(__name__)

@@ -18,12 +18,19 @@ from metalk8s_expand.cluster.hosts.verdict import ExpectedHost, HostObservation,
 from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip, list_internal_ips
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import ConflictError
-from metalk8s_expand.platform.hints import Command, Hint, Text, build_command, join_hints
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_name
+from metalk8s_expand.platform.messages import (
+    Command,
+    Hint,
+    Problem,
+    Text,
+    build_command,
+    join_hints,
+    label_with_node,
+)
 from metalk8s_expand.platform.parsing import addresses as ip
-from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.platform.salt import keys as salt_keys
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.salt.minions import FIRST_RETURN_TIMEOUT_S, list_grain_addresses

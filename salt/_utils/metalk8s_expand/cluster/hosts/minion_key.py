@@ -13,8 +13,7 @@ from metalk8s_expand.platform.errors import (
     DeployError,
     UnreachableError,
 )
-from metalk8s_expand.platform.hints import Command, Hint, build_command
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.messages import Command, Hint, Problem, build_command, to_problem
 from metalk8s_expand.platform.remote.reset_host import LIST_MINION_UNITS, MINION_UNIT_PREFIX
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.salt.keys import Keys

@@ -25,9 +25,9 @@ from metalk8s_expand.cluster.hosts import salt_targets
 from metalk8s_expand.cluster.nodes import roles, ssh_annotations
 from metalk8s_expand.cluster.nodes.spec import DEFAULT_KEY_DIRECTORY, NodeSpec, SshSpec
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.kubernetes.client import Kube, find_kubeconfig
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels, get_name
+from metalk8s_expand.platform.messages import Command, Hint, build_command
 from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.remote.reset_host import THIN_DIRECTORY
 from metalk8s_expand.platform.salt import cache

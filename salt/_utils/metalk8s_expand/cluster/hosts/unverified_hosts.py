@@ -11,11 +11,10 @@ from metalk8s_expand.cluster.config.settings import HOST_KEYS_ACCEPT_NEW, Settin
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.platform.console.names import MAX_FIRST_NAMES, format_names
+from metalk8s_expand.platform.console.formatting import MAX_FIRST_NAMES, format_names
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.hints import Hint, build_command
+from metalk8s_expand.platform.messages import Hint, Problem, build_command, to_problem
 from metalk8s_expand.platform.parsing import scalars
-from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.ssh.host_keys import KEYSCAN_TYPES, HostKey
 from metalk8s_expand.platform.ssh.process import run_on_all
 from metalk8s_expand.platform.ssh.target import Target

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from metalk8s_expand.cluster.etcd.members import CLIENT_PORT, Member
-from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.kubernetes.objects import API_PORT, KUBE_PROXY_PORT, KUBELET_PORT
+from metalk8s_expand.platform.messages import Hint
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 
 

@@ -23,7 +23,6 @@ from metalk8s_expand.cluster.nodes.cordon import (
 from metalk8s_expand.cluster.nodes.roles import ETCD, MASTER
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.nodes.termination import is_terminating
-from metalk8s_expand.platform.hints import Command, Hint, Text, build_command
 from metalk8s_expand.platform.kubernetes.objects import (
     SYSTEM_NAMESPACE,
     Condition,
@@ -36,9 +35,17 @@ from metalk8s_expand.platform.kubernetes.objects import (
     get_name,
     get_taints,
 )
+from metalk8s_expand.platform.messages import (
+    Command,
+    Hint,
+    Problem,
+    Text,
+    build_command,
+    describe_node,
+    to_problem,
+)
 from metalk8s_expand.platform.parsing.addresses import canonicalize
 from metalk8s_expand.platform.parsing.schema import get_nested_string
-from metalk8s_expand.platform.problems import Problem, describe_node, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 
 # The static Pods that each role runs.

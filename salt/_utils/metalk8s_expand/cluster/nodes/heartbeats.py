@@ -20,7 +20,7 @@ from metalk8s_expand.platform.errors import DeadlineError, UnreachableError
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube, drop_managed_fields, explain_forbidden
 from metalk8s_expand.platform.kubernetes.objects import get_name, parse_timestamp
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.messages import Problem, to_problem
 
 log = logging.getLogger(__name__)
 

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes import health, manifest, roles, termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.platform.hints import Hint, Text, build_command, chain_commands
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels, get_name
+from metalk8s_expand.platform.messages import Hint, Text, build_command, chain_commands
 
 # Derive a node's state and roles from everything that the cluster knows about it.
 #

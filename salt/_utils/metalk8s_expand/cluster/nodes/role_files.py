@@ -12,7 +12,7 @@ from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.messages import Problem, to_problem
 from metalk8s_expand.platform.remote.clear_etcd import DATA_DIRECTORY, STOP_TIMEOUT_S
 from metalk8s_expand.platform.salt.minions import Minions
 from metalk8s_expand.platform.sanitize import sanitize

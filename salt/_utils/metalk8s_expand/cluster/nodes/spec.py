@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from metalk8s_expand.cluster.etcd.quorum import format_replace_commands
 from metalk8s_expand.cluster.nodes.roles import ETCD, MASTER, Taint
-from metalk8s_expand.platform.hints import Command, build_command
+from metalk8s_expand.platform.messages import Command, build_command
 
 DEFAULT_KEY_DIRECTORY = "/etc/metalk8s/pki"
 KEY_NAME = "salt-bootstrap"

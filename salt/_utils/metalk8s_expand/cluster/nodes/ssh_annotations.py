@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from metalk8s_expand.cluster.nodes.spec import DEFAULT_KEY_DIRECTORY, KEY_NAME, SshSpec
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
-from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.messages import Command, Hint
 from metalk8s_expand.platform.parsing import scalars
 
 _T = TypeVar("_T")

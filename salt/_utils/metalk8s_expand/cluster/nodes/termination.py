@@ -10,16 +10,15 @@ from collections.abc import Sequence
 
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import ConflictError, ExpandError
-from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.kubernetes.objects import (
     ApiObject,
     NodeObject,
     get_metadata,
     get_name,
 )
-from metalk8s_expand.platform.problems import Problem, describe_node
+from metalk8s_expand.platform.messages import Command, Hint, Problem, build_command, describe_node
 from metalk8s_expand.platform.sanitize import sanitize
 
 # The state that the ``status`` command and reports show for such a node.

@@ -12,9 +12,15 @@ from metalk8s_expand.cluster.nodes.health import is_ready
 from metalk8s_expand.cluster.nodes.termination import CLEAR_FINALIZERS, is_terminating
 from metalk8s_expand.cluster.workloads.drain_rules import explain_pod, format_pod_name, has_finished
 from metalk8s_expand.platform.enums import StrEnum
-from metalk8s_expand.platform.hints import Command, Hint, Text, serialize_commands
 from metalk8s_expand.platform.kubernetes.objects import PodObject, get_labels, parse_timestamp
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.messages import (
+    Command,
+    Hint,
+    Problem,
+    Text,
+    serialize_commands,
+    to_problem,
+)
 from metalk8s_expand.platform.sanitize import sanitize
 
 DEFAULT_GRACE_PERIOD_S = 30

@@ -14,7 +14,6 @@ from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod
 from metalk8s_expand.cluster.workloads.drain_rules import Owner
 from metalk8s_expand.cluster.workloads.placement import matches_any_term
 from metalk8s_expand.platform.enums import StrEnum
-from metalk8s_expand.platform.hints import Hint, Text, join_hints, load_hint, serialize_commands
 from metalk8s_expand.platform.kubernetes.objects import (
     ApiObject,
     JsonMapping,
@@ -26,7 +25,15 @@ from metalk8s_expand.platform.kubernetes.objects import (
     get_annotations,
     get_name,
 )
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.messages import (
+    Hint,
+    Problem,
+    Text,
+    join_hints,
+    load_hint,
+    serialize_commands,
+    to_problem,
+)
 from metalk8s_expand.platform.sanitize import sanitize
 
 # Ends the name that gives up a workload's files, but still expects the workload to come back.

@@ -35,7 +35,6 @@ from metalk8s_expand.cluster.workloads.loss_rules import (
 from metalk8s_expand.cluster.workloads.placement import UnschedulablePod, sum_resources
 from metalk8s_expand.cluster.workloads.recovery_rules import build_shortage_loss, load_disturbance
 from metalk8s_expand.platform.clock import Clock
-from metalk8s_expand.platform.hints import join_hints
 from metalk8s_expand.platform.kubernetes.client import Kube, find_rejection
 from metalk8s_expand.platform.kubernetes.objects import (
     NodeObject,
@@ -45,6 +44,7 @@ from metalk8s_expand.platform.kubernetes.objects import (
     get_name,
     parse_resources,
 )
+from metalk8s_expand.platform.messages import join_hints
 
 PERSISTENT_VOLUMES = "/api/v1/persistentvolumes"
 

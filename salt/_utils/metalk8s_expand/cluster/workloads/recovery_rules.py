@@ -37,7 +37,7 @@ from metalk8s_expand.platform.kubernetes.objects import (
     PodObject,
     get_annotations,
 )
-from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.messages import Problem
 from metalk8s_expand.platform.sanitize import sanitize
 
 NOT_RECOVERED_CODE = "workload-not-recovered"

@@ -18,9 +18,9 @@ from metalk8s_expand.deployments.metalk8s import proxies as metalk8s_proxies
 from metalk8s_expand.deployments.metalk8s.proxies import Proxies
 from metalk8s_expand.deployments.resolver import DEPLOYMENTS
 from metalk8s_expand.deployments.standalone import proxies as standalone_proxies
-from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_name
-from metalk8s_expand.platform.problems import to_problem
+from metalk8s_expand.platform.messages import to_problem
 from metalk8s_expand.runs.operation import Operation
 
 __all__ = ["Proxies", "inspect_proxies"]

@@ -8,11 +8,10 @@ from collections.abc import Callable, Collection, Sequence
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments.metalk8s import releases
-from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import LockedError, raise_if_error
-from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.kubernetes.objects import get_annotations, get_name
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.messages import Command, Hint, Problem, build_command, to_problem
 from metalk8s_expand.platform.salt import running_jobs
 from metalk8s_expand.platform.salt.running_jobs import RunnerProcess
 from metalk8s_expand.runs.context import RunContext

@@ -13,13 +13,12 @@ from typing import TYPE_CHECKING
 
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
-from metalk8s_expand.platform.console.names import format_first_names
-from metalk8s_expand.platform.hints import Hint, join_hints
+from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.kubernetes.api import MAX_CONNECTIONS
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import NodeObject
+from metalk8s_expand.platform.messages import Hint, Problem, join_hints
 from metalk8s_expand.platform.parsing import scalars
-from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt import orchestration_result
 
 if TYPE_CHECKING:

@@ -13,7 +13,6 @@ from dataclasses import dataclass
 
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.deployments.metalk8s import releases
-from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.kubernetes.objects import (
     Condition,
     NodeObject,
@@ -24,7 +23,7 @@ from metalk8s_expand.platform.kubernetes.objects import (
     get_name,
     get_taints,
 )
-from metalk8s_expand.platform.problems import Problem, describe_node
+from metalk8s_expand.platform.messages import Hint, Problem, describe_node
 from metalk8s_expand.platform.sanitize import sanitize
 
 ANY_CONDITION = " or ".join(releases.NETWORK_CONDITIONS)

@@ -11,11 +11,11 @@ from ipaddress import ip_network
 
 from metalk8s_expand.cluster.nodes.health import NODE_DAEMON_LABEL
 from metalk8s_expand.cluster.nodes.node_addresses import get_pod_cidr
-from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE, NodeObject, get_name
-from metalk8s_expand.platform.problems import Problem, describe_node
+from metalk8s_expand.platform.messages import Problem, describe_node
 
 HINT = "free a subnet by removing an unused Node, or enlarge the Pod network"
 

@@ -35,7 +35,6 @@ from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.deployments.health import pod_network, pod_subnets
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import DeployError, ExpandError, QuorumError
-from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import (
     SYSTEM_NAMESPACE,
@@ -49,7 +48,14 @@ from metalk8s_expand.platform.kubernetes.readiness import (
     find_api_server_problems,
     find_unreachable_kubelets,
 )
-from metalk8s_expand.platform.problems import Problem, describe_node, to_problem
+from metalk8s_expand.platform.messages import (
+    Command,
+    Hint,
+    Problem,
+    build_command,
+    describe_node,
+    to_problem,
+)
 from metalk8s_expand.runs.journal.reader import read_removals
 
 # The name of the cluster's DNS Deployment.

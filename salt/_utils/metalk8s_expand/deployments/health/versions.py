@@ -14,9 +14,8 @@ from collections.abc import Iterable, Sequence
 from metalk8s_expand.cluster.nodes import cordon, health, manifest
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.metalk8s import releases
-from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_annotations, get_labels
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.messages import Command, Hint, Problem, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 
 UNPIN_HINT = (

@@ -7,7 +7,7 @@ from enum import Enum, auto
 
 from metalk8s_expand.cluster.workloads.loss_rules import Loss
 from metalk8s_expand.platform.kubernetes.objects import NodeObject
-from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.messages import Problem
 
 # The code of the follow-up for a Node whose volumes may be on an earlier host's disks.
 NEW_DISKS_CODE = "volumes-need-preparing"

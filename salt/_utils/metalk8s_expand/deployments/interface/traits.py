@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypedDict
 
 from metalk8s_expand.platform.enums import StrEnum
-from metalk8s_expand.platform.hints import Command
+from metalk8s_expand.platform.messages import Command
 
 # The kinds of deferred work: what a run does later instead of the kill state and the CoreDNS
 # restart state. These values are stored in the journal.
@@ -180,3 +180,40 @@ class Traits:
     no_endpoint_pattern: str = ""
     # What else limits the time in which a learner has to copy the database.
     slow_learner_hint: str = ""
+
+
+class Adjustment(StrEnum):
+    """A change that makes MetalK8s's deployment of a node less disruptive."""
+
+    # The controller managers are not killed.
+    CONTROLLER_MANAGER = "controller_manager"
+    # CoreDNS restarts once per run, instead of once per infra node.
+    COREDNS = "coredns"
+    # A new etcd member joins as a learner.
+    ETCD_LEARNER = "etcd_learner"
+    # A node is uncordoned only once it is verified.
+    UNCORDON = "uncordon"
+
+
+class AdjustmentState(StrEnum):
+    """Whether ``expand`` would make an adjustment in a saltenv."""
+
+    APPLIES = "applies"
+    # The deployment does not cause this disruption.
+    NOT_NEEDED = "not needed"
+    # The deployment may cause this disruption, and it is not avoided.
+    UNAVAILABLE = "unavailable"
+    # A fault or a timeout prevented the inspection.
+    UNKNOWN = "unknown"
+
+
+class SaltenvData(TypedDict):
+    """The MetalK8s release in a saltenv, and the adjustments to its deployment."""
+
+    version: str
+    # Whether this extension was checked against that release.
+    known: bool
+    # A value of ``AdjustmentState`` for each value of ``Adjustment``.
+    adjustments: dict[str, str]
+    # Why adjustments are unavailable or unknown, or None if none is.
+    reason: str | None

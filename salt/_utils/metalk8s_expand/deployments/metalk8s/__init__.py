@@ -1,6 +1,6 @@
 """What this extension knows about MetalK8s and its releases.
 
-Start at ``deployment`` and ``installer``, which implement ``deployments/interface`` by calling the
+Start at ``deployment``, which implements ``deployments/interface`` by calling the
 other modules. The names that differ between releases are in ``releases``.
 
 - To add a node, ``adjustments`` decides how ``deploy_node`` runs, and ``preparation`` runs its host

@@ -16,9 +16,8 @@ from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.errors import DeployError, QuorumError
-from metalk8s_expand.platform.hints import Command, Hint, build_command
+from metalk8s_expand.platform.messages import Command, Hint, build_command, to_problem
 from metalk8s_expand.platform.parsing.schema import Schema
-from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.remote import clear_etcd, reset_host
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.context import RunContext

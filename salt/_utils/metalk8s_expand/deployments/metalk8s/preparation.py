@@ -29,7 +29,7 @@ from metalk8s_expand.deployments.metalk8s.adjustments.state_calls import (
     list_declarations,
 )
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.messages import Problem
 from metalk8s_expand.platform.salt import generated_sls
 from metalk8s_expand.platform.salt.minions import BATCH_SIZE, PING, find_unresponsive_minions
 from metalk8s_expand.platform.salt.orchestration_result import (

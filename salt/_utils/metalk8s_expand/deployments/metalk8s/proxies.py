@@ -29,8 +29,7 @@ from metalk8s_expand.deployments.cluster_wide.stale_proxies import (
 )
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
-from metalk8s_expand.platform.console.names import format_first_names
-from metalk8s_expand.platform.hints import Command, Hint, build_command
+from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import (
     API_PORT,
@@ -40,9 +39,9 @@ from metalk8s_expand.platform.kubernetes.objects import (
     get_name,
 )
 from metalk8s_expand.platform.kubernetes.readiness import find_api_problems
+from metalk8s_expand.platform.messages import Command, Hint, Problem, build_command, label_with_node
 from metalk8s_expand.platform.parsing.addresses import join_host_port
 from metalk8s_expand.platform.parsing.schema import Schema, find_schema_error
-from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.platform.remote import nginx_proxy
 from metalk8s_expand.platform.salt import saltenv
 from metalk8s_expand.platform.salt.minions import BATCH_SIZE, Minions

@@ -14,16 +14,23 @@ from metalk8s_expand.deployments.interface.deployment import ProxyScope
 from metalk8s_expand.deployments.metalk8s import proxies as metalk8s_proxies
 from metalk8s_expand.deployments.metalk8s.proxies import Proxies
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
-from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import DeadlineError, InvalidField
-from metalk8s_expand.platform.hints import Command, Hint, build_command, join_hints
 from metalk8s_expand.platform.kubernetes.client import Kube, TimeLimit, retry_on_conflict
 from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE
-from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
+from metalk8s_expand.platform.messages import (
+    Command,
+    Hint,
+    Problem,
+    build_command,
+    join_hints,
+    label_with_node,
+    to_problem,
+)
 from metalk8s_expand.platform.remote import nginx_proxy
 from metalk8s_expand.platform.sanitize import quote_error
 from metalk8s_expand.runs.operation import Operation
-from metalk8s_expand.runs.output.wait_notice import WaitNotice, describe_problems
+from metalk8s_expand.runs.output.progress import WaitNotice, describe_problems
 
 RELOAD_FUNCTION = "metalk8s_expand_host.reload_nginx_proxy"
 SYNC_FUNCTION = "saltutil.sync_all"

@@ -26,13 +26,12 @@ from metalk8s_expand.deployments.health import monitor_peers
 from metalk8s_expand.deployments.interface.departure import DepartingNode
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.clock import Pending, Wait, poll_until
-from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import ExpandError, LockedError, StoppedError, UnreachableError
-from metalk8s_expand.platform.hints import Command, Hint, join_hints
 from metalk8s_expand.platform.kubernetes.client import Kube, explain_forbidden
 from metalk8s_expand.platform.kubernetes.objects import PodObject, get_labels, get_name
+from metalk8s_expand.platform.messages import Command, Hint, Problem, join_hints, to_problem
 from metalk8s_expand.platform.parsing.addresses import canonicalize
-from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import orchestration_result, saltenv
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.context import RunContext

@@ -5,5 +5,5 @@ This is the Python code behind the SLS files in ``salt/orchestrate`` and ``salt/
 ``minion_install`` sends ``minion_script`` to the new host, and ``node_pillar`` builds the minion's
 pillar. The states of the roles then run the code in ``host`` on that minion.
 
-A run sees all this only through ``deployment`` and ``installer``.
+A run sees all this only through ``deployment``.
 """

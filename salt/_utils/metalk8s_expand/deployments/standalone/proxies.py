@@ -28,7 +28,6 @@ from metalk8s_expand.deployments.cluster_wide.stale_proxies import (
     rank_node,
     unmark_stale,
 )
-from metalk8s_expand.deployments.standalone import sls_names
 from metalk8s_expand.platform.kubernetes.objects import API_PORT, NodeObject, get_labels, get_name
 from metalk8s_expand.platform.parsing.addresses import join_host_port
 from metalk8s_expand.platform.salt import minions, saltenv
@@ -99,7 +98,7 @@ def _apply_state(
     # ``__kwarg__`` marks keyword arguments for Salt. ``concurrent`` lets the job run even if the
     # minion is applying other states.
     keywords = {"__kwarg__": True, "saltenv": env, "concurrent": True, "pillar": pillar}
-    arguments = [sls_names.APISERVER_PROXY, keywords]
+    arguments = [detection.APISERVER_PROXY, keywords]
     returns: dict[str, object] = {}
     rollout = Rollout()
     for batch in rollout.split(names):

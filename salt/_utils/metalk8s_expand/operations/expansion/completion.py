@@ -28,10 +28,9 @@ from metalk8s_expand.operations.expansion.verify.final_checks import (
 )
 from metalk8s_expand.platform.clock import run_task
 from metalk8s_expand.platform.errors import DeployError
-from metalk8s_expand.platform.problems import Problem, label_with_node
+from metalk8s_expand.platform.messages import Problem, label_with_node
 from metalk8s_expand.runs.plans import RESTART_PROXIES, UPDATE_PROXIES
-from metalk8s_expand.runs.reports.phases import PhaseName
-from metalk8s_expand.runs.reports.schema import FollowUpData
+from metalk8s_expand.runs.reports.report import FollowUpData, PhaseName
 
 
 def finish_run(

@@ -14,7 +14,7 @@ from metalk8s_expand.operations.expansion.operation import (
     ensure_not_terminating,
 )
 from metalk8s_expand.platform.clock import Task, Wait, retry
-from metalk8s_expand.platform.hints import Hint
+from metalk8s_expand.platform.messages import Hint
 from metalk8s_expand.runs.drain import Drain
 
 

@@ -18,8 +18,7 @@ from metalk8s_expand.cluster.hosts import duplicates, minion_key, roster, uptime
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.clock import NEXT_TURN, Task
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
-from metalk8s_expand.platform.hints import Hint, build_command
-from metalk8s_expand.platform.problems import to_problem
+from metalk8s_expand.platform.messages import Hint, build_command, to_problem
 from metalk8s_expand.platform.salt import minions as salt_minions
 from metalk8s_expand.platform.salt.minions import RepeatedJob
 from metalk8s_expand.platform.ssh import process

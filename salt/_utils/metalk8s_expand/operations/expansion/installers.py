@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments.interface.installer import Installer
+from metalk8s_expand.deployments.interface.deployment import Installer
 from metalk8s_expand.deployments.resolver import resolve_deployment
 
 

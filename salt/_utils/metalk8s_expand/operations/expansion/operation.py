@@ -27,8 +27,7 @@ from metalk8s_expand.platform.salt.orchestrations import Orchestrations
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import Operation
 from metalk8s_expand.runs.output.events import StepState
-from metalk8s_expand.runs.reports.phases import PhaseLog
-from metalk8s_expand.runs.reports.report import NodeReport, StepResult
+from metalk8s_expand.runs.reports.report import NodeReport, PhaseLog, StepResult
 from metalk8s_expand.runs.steps import HOST_CHECKS, StepName
 
 RETRY_HINT = "fix these problems and run the same command again"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from metalk8s_expand.operations.expansion.request import ExpandRequest
-from metalk8s_expand.platform.hints import Command, build_command
+from metalk8s_expand.platform.messages import Command, build_command
 from metalk8s_expand.runs.options import RunOptions, collect_arguments, option
 
 

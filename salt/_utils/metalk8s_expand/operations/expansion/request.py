@@ -15,7 +15,7 @@ from metalk8s_expand.cluster.config.arguments import Selection, find_unknown_arg
 from metalk8s_expand.cluster.config.node_entry import NODE_KEYS
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.hints import Command, build_command
+from metalk8s_expand.platform.messages import Command, build_command
 from metalk8s_expand.runs.options import (
     DRAIN_TIMEOUT_S,
     collect_arguments,

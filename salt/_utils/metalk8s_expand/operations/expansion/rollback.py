@@ -46,8 +46,8 @@ from metalk8s_expand.platform.errors import (
     StoppedError,
     UnreachableError,
 )
-from metalk8s_expand.platform.hints import Command, Hint, Text, join_hints
 from metalk8s_expand.platform.kubernetes.objects import NodeObject
+from metalk8s_expand.platform.messages import Command, Hint, Text, join_hints
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.locking.rules import LockLostError
 from metalk8s_expand.runs.orphaned_jobs import JobWatch

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from metalk8s_expand.platform.hints import Text
-from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.messages import Problem, Text
 
 
 @dataclass(frozen=True)

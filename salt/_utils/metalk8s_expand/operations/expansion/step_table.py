@@ -22,8 +22,8 @@ from metalk8s_expand.operations.expansion.roles.withdrawal import revert_roles
 from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis, RoleChange
 from metalk8s_expand.operations.expansion.verify.node_verification import verify_node
 from metalk8s_expand.operations.registration.blockers import describe_displaced
-from metalk8s_expand.platform.hints import Text
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject
+from metalk8s_expand.platform.messages import Text
 from metalk8s_expand.runs.steps import Step, StepName
 
 NEVER_DEPLOYED = "it was never deployed"

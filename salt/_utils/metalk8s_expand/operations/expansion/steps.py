@@ -33,12 +33,11 @@ from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.registration.orphaned_pods import wait_for_orphaned_pods
 from metalk8s_expand.platform.clock import Task, Wait, poll_problems
 from metalk8s_expand.platform.errors import QuorumError
-from metalk8s_expand.platform.hints import Hint
-from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.messages import Hint, Problem
 from metalk8s_expand.platform.salt.blackout import BLACKOUT_CODE
 from metalk8s_expand.platform.salt.no_op_states import OVERRIDES_KEY
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, PREPARATION
-from metalk8s_expand.runs.output.wait_notice import WaitNotice
+from metalk8s_expand.runs.output.progress import WaitNotice
 from metalk8s_expand.runs.steps import StepName
 
 # How long to wait for the control plane to become healthy.

@@ -42,11 +42,13 @@ from metalk8s_expand.operations.preflight import hosts as preflight_hosts
 from metalk8s_expand.operations.preflight.checks.context import Severity
 from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.operations.preflight.render import format_unknown_checks
-from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import ConflictError, LockedError, raise_if_error
-from metalk8s_expand.platform.hints import Command, Hint, build_command
-from metalk8s_expand.platform.problems import (
+from metalk8s_expand.platform.messages import (
+    Command,
+    Hint,
     Problem,
+    build_command,
     label_with_node,
     serialize_details,
     serialize_texts,
@@ -56,10 +58,15 @@ from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.runs import approvals, orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.output.events import StepState
-from metalk8s_expand.runs.reports.phases import PhaseName
-from metalk8s_expand.runs.reports.schema import UNCHANGED_CODE, ClusterStateData, FollowUpData
+from metalk8s_expand.runs.reports.report import (
+    UNCHANGED_CODE,
+    ClusterStateData,
+    FollowUpData,
+    OperationResult,
+    PhaseName,
+    ReportDetails,
+)
 from metalk8s_expand.runs.reports.storage import read_cluster_state
-from metalk8s_expand.runs.result import OperationResult, ReportDetails
 from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)

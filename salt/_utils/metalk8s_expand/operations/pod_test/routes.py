@@ -18,11 +18,10 @@ from metalk8s_expand.cluster.nodes import health, pod_routes
 from metalk8s_expand.cluster.nodes.pod_routes import BGP_STARTUP_WAIT_S, Peer, RoutingTable
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.platform.clock import Clock, Task, collect_problems
-from metalk8s_expand.platform.console.names import format_first_names, format_names
+from metalk8s_expand.platform.console.formatting import format_first_names, format_names
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.messages import Command, Hint, Problem, to_problem
 
 log = logging.getLogger(__name__)
 

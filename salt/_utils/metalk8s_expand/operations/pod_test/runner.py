@@ -36,7 +36,7 @@ from metalk8s_expand.operations.pod_test.routes import (
     describe_missing,
 )
 from metalk8s_expand.platform.clock import NEXT_TURN, Clock, Task, Wait, retry_until
-from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.documentation import locate_document
 from metalk8s_expand.platform.errors import (
     ConflictError,
@@ -47,7 +47,6 @@ from metalk8s_expand.platform.errors import (
     StoppedError,
     UnreachableError,
 )
-from metalk8s_expand.platform.hints import Command, Hint, Text, join_hints
 from metalk8s_expand.platform.kubernetes.objects import (
     KUBELET_PORT,
     NodeObject,
@@ -55,11 +54,10 @@ from metalk8s_expand.platform.kubernetes.objects import (
     get_name,
     get_taints,
 )
+from metalk8s_expand.platform.messages import Command, Hint, Problem, Text, join_hints, to_problem
 from metalk8s_expand.platform.parsing.addresses import join_host_port
-from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.pillar import read_master_pillar
-from metalk8s_expand.runs.output.progress import Progress
-from metalk8s_expand.runs.output.wait_notice import describe_problems
+from metalk8s_expand.runs.output.progress import Progress, describe_problems
 from metalk8s_expand.runs.scheduler import run_tasks
 
 log = logging.getLogger(__name__)

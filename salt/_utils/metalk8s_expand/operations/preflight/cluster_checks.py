@@ -25,17 +25,23 @@ from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.deployments.health import verification, versions
 from metalk8s_expand.operations.learners import find_leftovers
-from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import (
     ConflictError,
     ExpandError,
     QuorumError,
     UnreachableError,
 )
-from metalk8s_expand.platform.hints import Hint, Text, build_command, join_hints
 from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE, get_labels, get_name
 from metalk8s_expand.platform.kubernetes.readiness import find_api_problems
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.messages import (
+    Hint,
+    Problem,
+    Text,
+    build_command,
+    join_hints,
+    to_problem,
+)
 from metalk8s_expand.platform.salt.file_server import FileServer
 from metalk8s_expand.platform.salt.master import get_master_node
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, format_saltenv

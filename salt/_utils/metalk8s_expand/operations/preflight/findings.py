@@ -29,10 +29,9 @@ from metalk8s_expand.operations.preflight.checks.context import (
     UnknownFactError,
 )
 from metalk8s_expand.platform import tracebacks
-from metalk8s_expand.platform.console.names import format_names
+from metalk8s_expand.platform.console.formatting import format_names
 from metalk8s_expand.platform.errors import ErrorData, ExpandError, PreflightError, UnreachableError
-from metalk8s_expand.platform.hints import Hint, Text, serialize_commands
-from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.messages import Hint, Problem, Text, serialize_commands
 from metalk8s_expand.platform.sanitize import sanitize
 
 # All checks by name, in the order in which they run.

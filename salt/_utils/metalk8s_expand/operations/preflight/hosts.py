@@ -35,8 +35,7 @@ from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.operations.preflight.peer_ports import probe_bgp_port, probe_peer_ports
 from metalk8s_expand.operations.preflight.trials import run_deployment_checks
 from metalk8s_expand.platform.clock import Clock
-from metalk8s_expand.platform.console.formatting import format_count
-from metalk8s_expand.platform.console.names import format_names
+from metalk8s_expand.platform.console.formatting import format_count, format_names
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.remote import host_facts
 from metalk8s_expand.platform.salt.master import read_extension_options

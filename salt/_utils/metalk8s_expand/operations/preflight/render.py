@@ -14,12 +14,13 @@ from metalk8s_expand.operations.preflight.findings import (
     ReachableHostData,
     ScannedHostData,
 )
-from metalk8s_expand.platform.console.error_text import list_problems, render_next_steps
 from metalk8s_expand.platform.console.formatting import format_count, format_seconds_range
-from metalk8s_expand.platform.console.grouping import (
+from metalk8s_expand.platform.console.messages import (
     group_by_cause,
     group_messages,
     group_rows,
+    list_problems,
+    render_next_steps,
     render_warnings,
 )
 from metalk8s_expand.platform.console.text import (
@@ -32,8 +33,14 @@ from metalk8s_expand.platform.console.text import (
     render_text,
 )
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.hints import Hint, join_hints, load_hint
-from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
+from metalk8s_expand.platform.messages import (
+    Hint,
+    Problem,
+    join_hints,
+    label_with_node,
+    load_hint,
+    to_problem,
+)
 from metalk8s_expand.platform.ssh.failures import PRINT_FINGERPRINTS
 
 MAX_NODES_PER_LINE = 5

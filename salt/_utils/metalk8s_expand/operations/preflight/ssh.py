@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.messages import Command, Hint
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.platform.ssh import process, thin
 from metalk8s_expand.platform.ssh.diagnosis import build_error

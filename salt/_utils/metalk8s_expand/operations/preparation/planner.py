@@ -18,8 +18,7 @@ from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.preflight.cluster_checks import check_cluster
 from metalk8s_expand.operations.queue.diagnosis import predict_early_joins
 from metalk8s_expand.platform.clock import Clock
-from metalk8s_expand.platform.hints import Command, Hint, build_command
-from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.messages import Command, Hint, Problem, build_command
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.plans import Refuse

@@ -8,10 +8,9 @@ from metalk8s_expand.operations.expansion.planning.render import render_refusal
 from metalk8s_expand.operations.expansion.planning.schema import NodePlanData, PreviewData
 from metalk8s_expand.operations.preflight.render import render_preflight
 from metalk8s_expand.platform.console.formatting import format_count
-from metalk8s_expand.platform.console.grouping import group_rows, render_warnings
+from metalk8s_expand.platform.console.messages import group_rows, render_warnings
 from metalk8s_expand.platform.console.text import Block, Segment, build_text_block
-from metalk8s_expand.platform.hints import Command, load_hint
-from metalk8s_expand.platform.problems import load_problems, to_problem
+from metalk8s_expand.platform.messages import Command, load_hint, load_problems, to_problem
 
 TABLE_HEADER = ("host", "roles", "version", "reason")
 

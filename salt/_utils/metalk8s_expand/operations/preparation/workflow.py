@@ -17,15 +17,13 @@ from metalk8s_expand.operations.expansion.scheduling.scheduler import prepare_no
 from metalk8s_expand.operations.preparation import planner
 from metalk8s_expand.platform.clock import Task
 from metalk8s_expand.platform.errors import DeployError, raise_if_error
-from metalk8s_expand.platform.hints import Hint
-from metalk8s_expand.platform.problems import to_problem
+from metalk8s_expand.platform.messages import Hint, to_problem
 from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.platform.salt.minions import find_unreachable_minions
 from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.reports.phases import PhaseName
+from metalk8s_expand.runs.reports.report import OperationResult, PhaseName, ReportDetails
 from metalk8s_expand.runs.reports.storage import read_cluster_state
-from metalk8s_expand.runs.result import OperationResult, ReportDetails
 from metalk8s_expand.runs.scheduler import run_tasks
 from metalk8s_expand.runs.steps import StepName
 

@@ -7,12 +7,11 @@ from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
 from metalk8s_expand.operations.queue.store import read_requests
-from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.documentation import locate_document
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.hints import Hint, Text, build_command
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.messages import Hint, Problem, Text, build_command, to_problem
 from metalk8s_expand.platform.salt.file_server import FileServer
 
 REACTOR_FILE_SUFFIX = "/metalk8s_expand_add.sls"

@@ -15,11 +15,16 @@ from dataclasses import asdict, dataclass, replace
 from typing import TypedDict
 
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.hints import Hint, Text, build_command
 from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE
+from metalk8s_expand.platform.messages import (
+    Hint,
+    MessageList,
+    Text,
+    build_command,
+    label_with_node,
+)
 from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.parsing.scalars import InvalidValueError
-from metalk8s_expand.platform.problems import MessageList, label_with_node
 from metalk8s_expand.runs.journal.record import parse_timestamp
 
 NAMESPACE = SYSTEM_NAMESPACE

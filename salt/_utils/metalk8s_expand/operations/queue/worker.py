@@ -24,15 +24,16 @@ from metalk8s_expand.operations.queue.store import (
     read_requests,
 )
 from metalk8s_expand.platform.clock import Clock
-from metalk8s_expand.platform.console.grouping import build_message_block, render_warnings
+from metalk8s_expand.platform.console.messages import build_message_block, render_warnings
 from metalk8s_expand.platform.console.text import Block, build_text_block
 from metalk8s_expand.platform.errors import ExpandError, LockedError
-from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.kubernetes.client import Kube, LeaseClient
 from metalk8s_expand.platform.kubernetes.objects import get_name
-from metalk8s_expand.platform.problems import (
+from metalk8s_expand.platform.messages import (
+    Hint,
     Problem,
     ProblemData,
+    build_command,
     label_with_node,
     serialize_details,
 )
@@ -40,7 +41,7 @@ from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.locking import rules
 from metalk8s_expand.runs.locking.holder import is_alive
 from metalk8s_expand.runs.reports.render import render_report
-from metalk8s_expand.runs.reports.schema import add_note
+from metalk8s_expand.runs.reports.report import add_note
 from metalk8s_expand.runs.unfinished_removals import find_left_out
 
 log = logging.getLogger(__name__)

@@ -18,9 +18,7 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.nodes.termination import is_terminating
 from metalk8s_expand.cluster.workloads import drain_rules, placement
 from metalk8s_expand.deployments.health import versions
-from metalk8s_expand.platform.console.formatting import format_count
-from metalk8s_expand.platform.console.names import format_first_names
-from metalk8s_expand.platform.hints import Command, Hint, Text, build_command
+from metalk8s_expand.platform.console.formatting import format_count, format_first_names
 from metalk8s_expand.platform.kubernetes.objects import (
     NodeObject,
     PodObject,
@@ -30,8 +28,15 @@ from metalk8s_expand.platform.kubernetes.objects import (
     get_name,
     get_taints,
 )
+from metalk8s_expand.platform.messages import (
+    Command,
+    Hint,
+    Problem,
+    Text,
+    build_command,
+    to_problem,
+)
 from metalk8s_expand.platform.parsing.addresses import canonicalize
-from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 
 REDEPLOY_REQUIRED_CODE = "roles-need-redeploy"

@@ -31,7 +31,6 @@ from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.cluster.nodes.roles import PROFILES, Profile, Taint
 from metalk8s_expand.cluster.nodes.spec import DEFAULT_KEY_DIRECTORY, KEY_NAME, SshSpec
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
-from metalk8s_expand.platform.hints import Command, Hint, Text, join_hints
 from metalk8s_expand.platform.kubernetes.objects import (
     FIELD_MANAGER,
     ManagedFieldsEntry,
@@ -41,6 +40,7 @@ from metalk8s_expand.platform.kubernetes.objects import (
     get_name,
     get_taints,
 )
+from metalk8s_expand.platform.messages import Command, Hint, Text, join_hints
 from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.parsing.reader import join_names, suggest_names
 from metalk8s_expand.platform.sanitize import sanitize

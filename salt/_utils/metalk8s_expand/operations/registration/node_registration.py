@@ -39,11 +39,10 @@ from metalk8s_expand.operations.registration.blockers import (
 )
 from metalk8s_expand.operations.registration.ownership_store import StoredRecord, load_records
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, SettingsError
-from metalk8s_expand.platform.hints import Command, Hint, join_hints
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import AttemptLimit, Kube, retry_on_conflict
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.messages import Command, Hint, Problem, join_hints, to_problem
 
 log = logging.getLogger(__name__)
 

@@ -20,13 +20,12 @@ from metalk8s_expand.cluster.workloads.drain_rules import (
 )
 from metalk8s_expand.cluster.workloads.owners import request_each
 from metalk8s_expand.platform.clock import Clock, Task, Wait, poll_problems
-from metalk8s_expand.platform.console.names import format_first_names
-from metalk8s_expand.platform.hints import Hint
+from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.kubernetes.client import Kube, find_rejection
 from metalk8s_expand.platform.kubernetes.objects import PodObject
-from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
+from metalk8s_expand.platform.messages import Hint, Problem, label_with_node, to_problem
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.output.wait_notice import WaitNotice
+from metalk8s_expand.runs.output.progress import WaitNotice
 from metalk8s_expand.runs.steps import StepName
 
 # This leaves time for the election of another controller manager.

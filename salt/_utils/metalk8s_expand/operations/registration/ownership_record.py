@@ -19,8 +19,8 @@ from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED, OwnedFields, TaintIdentity
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels, get_taints, get_uid
+from metalk8s_expand.platform.messages import Command, Hint
 from metalk8s_expand.platform.sanitize import sanitize
 
 # An RBAC Role cannot name the ConfigMaps of future Nodes, so they get a namespace of their own.

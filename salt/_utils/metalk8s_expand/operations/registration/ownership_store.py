@@ -32,7 +32,6 @@ from metalk8s_expand.platform.errors import (
     UnreachableError,
     raise_if_error,
 )
-from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.api import MAX_CONNECTIONS, JsonObject
 from metalk8s_expand.platform.kubernetes.client import (
     AttemptLimit,
@@ -42,6 +41,7 @@ from metalk8s_expand.platform.kubernetes.client import (
     store_config_map,
 )
 from metalk8s_expand.platform.kubernetes.objects import get_name
+from metalk8s_expand.platform.messages import Command, Hint
 
 log = logging.getLogger(__name__)
 

@@ -10,11 +10,10 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.removal.operation import Removal
 from metalk8s_expand.platform.clock import Task, Wait, poll_problems
 from metalk8s_expand.platform.errors import DeployError
-from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.kubernetes.objects import KUBELET_PORT
-from metalk8s_expand.platform.problems import Problem, describe_node
+from metalk8s_expand.platform.messages import Hint, Problem, describe_node
 from metalk8s_expand.runs.drain import POLL_INTERVAL_S
-from metalk8s_expand.runs.output.wait_notice import WaitNotice
+from metalk8s_expand.runs.output.progress import WaitNotice
 from metalk8s_expand.runs.steps import StepName
 
 

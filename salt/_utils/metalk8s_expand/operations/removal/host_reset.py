@@ -26,9 +26,8 @@ from metalk8s_expand.platform.errors import (
     SettingsError,
     UnreachableError,
 )
-from metalk8s_expand.platform.hints import Hint, join_hints, load_hint
+from metalk8s_expand.platform.messages import Hint, join_hints, load_hint, to_problem
 from metalk8s_expand.platform.parsing.schema import derive_schema
-from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.remote import reset_host
 from metalk8s_expand.platform.salt.master import read_master_key
 from metalk8s_expand.platform.sanitize import sanitize, sanitize_json

@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass, field
 
 from metalk8s_expand.cluster.config.settings import Settings, with_max_parallel
 from metalk8s_expand.cluster.workloads.loss_rules import Consent
-from metalk8s_expand.platform.hints import Command, build_command
+from metalk8s_expand.platform.messages import Command, build_command
 from metalk8s_expand.runs.options import (
     DRAIN_TIMEOUT_S,
     RunOptions,

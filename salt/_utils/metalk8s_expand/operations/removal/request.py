@@ -9,7 +9,7 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.workloads.loss_rules import Loss
 from metalk8s_expand.deployments.interface.departure import Outcome
 from metalk8s_expand.operations.removal.options import RemovalOptions
-from metalk8s_expand.platform.hints import Command
+from metalk8s_expand.platform.messages import Command
 
 # Every suggested command repeats the names, and all the nodes are cordoned at once.
 MAX_NODES = 500

@@ -16,7 +16,7 @@ from metalk8s_expand.platform.kubernetes.objects import (
     get_labels,
     get_taints,
 )
-from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.messages import Problem
 from metalk8s_expand.platform.sanitize import sanitize
 
 # Such taints reflect the state of one machine, such as being unreachable.

@@ -18,9 +18,8 @@ from metalk8s_expand.operations.replacement.losses import Losses
 from metalk8s_expand.operations.replacement.request import ReplacementRequest
 from metalk8s_expand.operations.replacement.rules import Observation, Order
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.hints import Command
 from metalk8s_expand.platform.kubernetes.objects import get_uid
-from metalk8s_expand.platform.problems import Problem, serialize_details, serialize_texts
+from metalk8s_expand.platform.messages import Command, Problem, serialize_details, serialize_texts
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.plans import BasePlan, Decision, SavedPlan
 from metalk8s_expand.runs.steps import StepName

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from metalk8s_expand.operations.removal.options import RemovalOptions
-from metalk8s_expand.platform.hints import Command, build_command
+from metalk8s_expand.platform.messages import Command, build_command
 from metalk8s_expand.runs.options import collect_arguments
 
 

@@ -39,15 +39,13 @@ from metalk8s_expand.platform.errors import (
     UnreachableError,
     raise_if_error,
 )
-from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_uid
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.messages import Hint, Problem, build_command, to_problem
 from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.runs import approvals, orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.reports.phases import PhaseLog, PhaseName
+from metalk8s_expand.runs.reports.report import OperationResult, PhaseLog, PhaseName
 from metalk8s_expand.runs.reports.storage import read_cluster_state
-from metalk8s_expand.runs.result import OperationResult
 
 # The first half may have restarted an API server or caused an election.
 HANDOVER_TIMEOUT_S = 30.0

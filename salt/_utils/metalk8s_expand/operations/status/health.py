@@ -55,14 +55,17 @@ from metalk8s_expand.operations.status.reader import (
 )
 from metalk8s_expand.operations.status.schema import HealthData
 from metalk8s_expand.platform.clock import Clock
-from metalk8s_expand.platform.console.names import MAX_FIRST_NAMES, format_first_names
+from metalk8s_expand.platform.console.formatting import MAX_FIRST_NAMES, format_first_names
 from metalk8s_expand.platform.documentation import locate_document
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
-from metalk8s_expand.platform.hints import Hint, Text, build_command, join_hints
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_name
-from metalk8s_expand.platform.problems import (
+from metalk8s_expand.platform.messages import (
+    Hint,
     Problem,
+    Text,
+    build_command,
     describe_node,
+    join_hints,
     label_with_node,
     serialize_details,
     serialize_texts,
@@ -75,7 +78,7 @@ from metalk8s_expand.runs import unfinished_removals
 from metalk8s_expand.runs.journal.reader import describe_removals, read_journal
 from metalk8s_expand.runs.journal.record import JournalRecord
 from metalk8s_expand.runs.output.progress import Progress
-from metalk8s_expand.runs.reports.attempts import list_recent_runs
+from metalk8s_expand.runs.reports.storage import list_recent_runs
 
 log = logging.getLogger(__name__)
 

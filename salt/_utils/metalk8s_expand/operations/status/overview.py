@@ -27,10 +27,10 @@ from metalk8s_expand.platform.kubernetes.objects import (
     get_labels,
     get_name,
 )
-from metalk8s_expand.platform.problems import serialize_details, serialize_texts
+from metalk8s_expand.platform.messages import serialize_details, serialize_texts
 from metalk8s_expand.platform.sanitize import sanitize_json
 from metalk8s_expand.runs.locking.rules import Lease
-from metalk8s_expand.runs.reports.cluster_state import describe_member
+from metalk8s_expand.runs.reports.report import describe_member
 
 EndpointSlices = Sequence[JsonMapping]
 

@@ -27,7 +27,7 @@ from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ExpandError, UnreachableError
 from metalk8s_expand.platform.kubernetes.client import Kube, find_kubeconfig
 from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE, NodeObject, get_labels
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.messages import Problem, to_problem
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs.locking import rules
 from metalk8s_expand.runs.locking.holder import is_alive

@@ -8,11 +8,7 @@ from typing import TypeVar
 
 from metalk8s_expand.cluster.certificates.expiry import ExpirySummary
 from metalk8s_expand.cluster.etcd import snapshot_policy
-from metalk8s_expand.deployments.interface.saltenv_status import (
-    Adjustment,
-    AdjustmentState,
-    SaltenvData,
-)
+from metalk8s_expand.deployments.interface.traits import Adjustment, AdjustmentState, SaltenvData
 from metalk8s_expand.operations.queue.rules import format_requests
 from metalk8s_expand.operations.status.schema import (
     ApiServersSummary,
@@ -29,15 +25,18 @@ from metalk8s_expand.operations.status.schema import (
     Section,
     StatusData,
 )
-from metalk8s_expand.platform.console.error_text import render_error
-from metalk8s_expand.platform.console.formatting import format_count
-from metalk8s_expand.platform.console.grouping import (
+from metalk8s_expand.platform.console.formatting import (
+    format_count,
+    format_first_names,
+    format_names,
+)
+from metalk8s_expand.platform.console.messages import (
     build_message_block,
     group_messages,
     group_rows,
+    render_error,
     render_warnings,
 )
-from metalk8s_expand.platform.console.names import format_first_names, format_names
 from metalk8s_expand.platform.console.text import (
     Block,
     Row,
@@ -48,10 +47,15 @@ from metalk8s_expand.platform.console.text import (
     build_text_block,
 )
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.hints import load_hint
-from metalk8s_expand.platform.problems import MessageList, Problem, label_with_node, load_problems
-from metalk8s_expand.runs.reports.cluster_state import format_tolerance
-from metalk8s_expand.runs.reports.history import render_history
+from metalk8s_expand.platform.messages import (
+    MessageList,
+    Problem,
+    label_with_node,
+    load_hint,
+    load_problems,
+)
+from metalk8s_expand.runs.reports.render import render_history
+from metalk8s_expand.runs.reports.report import format_tolerance
 
 MAX_CERTIFICATE_ROWS = 5
 # Other states are styled as warnings.

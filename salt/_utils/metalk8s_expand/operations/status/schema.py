@@ -7,13 +7,13 @@ from typing import TypedDict
 from metalk8s_expand.cluster.certificates.expiry import ExpirySummary
 from metalk8s_expand.cluster.config.cluster_values import SourcedValueData
 from metalk8s_expand.cluster.nodes import termination
-from metalk8s_expand.deployments.interface.saltenv_status import SaltenvData
+from metalk8s_expand.deployments.interface.traits import SaltenvData
 from metalk8s_expand.operations.queue.rules import RequestData
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.errors import ErrorData
-from metalk8s_expand.platform.problems import ProblemData
-from metalk8s_expand.runs.reports.history import HistoryEntry
-from metalk8s_expand.runs.reports.schema import MemberData
+from metalk8s_expand.platform.messages import ProblemData
+from metalk8s_expand.runs.reports.render import HistoryEntry
+from metalk8s_expand.runs.reports.report import MemberData
 
 
 class NodeState(StrEnum):

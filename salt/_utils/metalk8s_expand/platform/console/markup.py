@@ -9,7 +9,7 @@ import html
 from collections.abc import Iterable, Sequence
 
 from metalk8s_expand.platform.console.text import Block, Paragraph, Part, Segment, build_paragraph
-from metalk8s_expand.platform.hints import Command, split_at_commands
+from metalk8s_expand.platform.messages import Command, split_at_commands
 from metalk8s_expand.platform.sanitize import escape_control_chars
 
 # The further entries of a list are folded away.

@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from metalk8s_expand.platform.hints import Command, Hint, Message, split_at_commands
+from metalk8s_expand.platform.messages import Command, Hint, Message, split_at_commands
 from metalk8s_expand.platform.sanitize import escape_control_chars
 
 # The width of output that does not go to a terminal.

@@ -18,7 +18,7 @@ from urllib.parse import urlsplit
 
 from metalk8s_expand.platform.documentation import locate_document
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.hints import Command, Hint, Text, chain_commands
+from metalk8s_expand.platform.messages import Command, Hint, Text, chain_commands
 from metalk8s_expand.platform.salt import saltenv
 from metalk8s_expand.platform.salt.file_server import FileServer
 from metalk8s_expand.platform.salt.master import get_master_node

@@ -13,8 +13,8 @@ from contextlib import closing
 from metalk8s_expand.platform import tcp
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import API_PORT, KUBELET_PORT
+from metalk8s_expand.platform.messages import Problem, to_problem
 from metalk8s_expand.platform.parsing.addresses import join_host_port, parse_address
-from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.sanitize import quote_error, sanitize
 
 log = logging.getLogger(__name__)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import TypeVar
 
 from metalk8s_expand.platform.errors import InvalidField
-from metalk8s_expand.platform.hints import Text
+from metalk8s_expand.platform.messages import Text
 from metalk8s_expand.platform.parsing.scalars import InvalidValueError
 from metalk8s_expand.platform.remote.redact_logs import redact
 

@@ -12,7 +12,7 @@ import posixpath
 import re
 from collections.abc import Callable, Iterable
 
-from metalk8s_expand.platform.hints import Text
+from metalk8s_expand.platform.messages import Text
 from metalk8s_expand.platform.parsing import addresses
 
 Parser = Callable[[object], str]

@@ -5,8 +5,8 @@ from __future__ import annotations
 import shlex
 from collections.abc import Sequence
 
-from metalk8s_expand.platform.console.names import format_names
-from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.console.formatting import format_names
+from metalk8s_expand.platform.messages import Command, Hint
 
 # Part of the error with which such a minion rejects a job.
 BLACKOUT = "Minion in blackout mode"

@@ -14,8 +14,7 @@ from typing import Any
 
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.hints import Command, Hint, Text
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.messages import Command, Hint, Problem, Text, to_problem
 
 # Salt's defaults.
 DEFAULT_WORKER_THREADS = 5

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.messages import Command, Hint
 from metalk8s_expand.platform.salt_calls.master import Fileserver
 
 

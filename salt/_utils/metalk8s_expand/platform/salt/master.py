@@ -8,9 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.messages import Command, Hint, Problem
 from metalk8s_expand.platform.parsing.reader import suggest
-from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.salt_calls.master import read_master_id
 from metalk8s_expand.platform.sanitize import sanitize

@@ -16,10 +16,10 @@ from typing import Any, TypeVar
 from salt.exceptions import SaltException
 
 from metalk8s_expand.platform.clock import Clock, Pending, Wait, poll_until
-from metalk8s_expand.platform.console.names import format_names
+from metalk8s_expand.platform.console.formatting import format_names
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.errors import DeadlineError, SettingsError, UnreachableError
-from metalk8s_expand.platform.hints import Hint
+from metalk8s_expand.platform.messages import Hint
 from metalk8s_expand.platform.parsing.addresses import parse_address
 from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.platform.salt.blackout import BLACKOUT

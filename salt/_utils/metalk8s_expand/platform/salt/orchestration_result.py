@@ -13,10 +13,17 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, TypedDict, cast
 
-from metalk8s_expand.platform.console.names import MAX_FIRST_NAMES
-from metalk8s_expand.platform.hints import Hint, Text, join_hints, load_hint
+from metalk8s_expand.platform.console.formatting import MAX_FIRST_NAMES
+from metalk8s_expand.platform.messages import (
+    Hint,
+    Problem,
+    Text,
+    join_hints,
+    label_with_node,
+    load_hint,
+    to_problem,
+)
 from metalk8s_expand.platform.parsing.schema import as_mapping
-from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
 from metalk8s_expand.platform.remote.redact_logs import redact
 from metalk8s_expand.platform.salt.no_op_states import UNCHANGED_STATE
 from metalk8s_expand.platform.sanitize import sanitize

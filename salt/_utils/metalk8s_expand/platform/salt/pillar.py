@@ -12,8 +12,8 @@ from typing import Any
 
 from metalk8s_expand.pillar_guard import isolation
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
+from metalk8s_expand.platform.messages import Problem, to_problem
 from metalk8s_expand.platform.parsing.schema import as_mapping
-from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.master import get_pillar_id
 from metalk8s_expand.platform.salt_calls.rendering import TOP_SHAPE_ERROR, render_pillar
 

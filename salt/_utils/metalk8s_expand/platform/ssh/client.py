@@ -16,7 +16,7 @@ from types import ModuleType
 from typing import Any, cast
 
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.hints import Hint, Text, build_command
+from metalk8s_expand.platform.messages import Hint, Text, build_command
 from metalk8s_expand.platform.parsing.addresses import join_host_port
 from metalk8s_expand.platform.parsing.schema import Schema, find_schema_error
 from metalk8s_expand.platform.sanitize import redact_json, sanitize

@@ -16,9 +16,8 @@ from dataclasses import dataclass, field
 from tempfile import NamedTemporaryFile
 
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.hints import Hint
+from metalk8s_expand.platform.messages import Hint, to_problem
 from metalk8s_expand.platform.parsing.addresses import join_host_port
-from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.platform.ssh import failures, host_keys, process
 from metalk8s_expand.platform.ssh.failures import (

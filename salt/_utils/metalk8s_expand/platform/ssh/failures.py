@@ -11,7 +11,7 @@ import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-from metalk8s_expand.platform.hints import Command, Hint, Text, build_command
+from metalk8s_expand.platform.messages import Command, Hint, Text, build_command
 from metalk8s_expand.platform.ssh.target import Target
 
 SSHD_LOG = Hint(Command("journalctl --unit ssh --unit sshd"), " on the host")

@@ -13,17 +13,24 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.platform.clock import Clock, Pending, Wait, poll_until
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.errors import DeadlineError, UnreachableError
-from metalk8s_expand.platform.hints import RUNNER_PREFIX, Command, Hint
 from metalk8s_expand.platform.kubernetes.client import Kube, LeaseClient
 from metalk8s_expand.platform.kubernetes.objects import get_name
-from metalk8s_expand.platform.problems import MessageList, Problem, label_with_node, to_problem
+from metalk8s_expand.platform.messages import (
+    RUNNER_PREFIX,
+    Command,
+    Hint,
+    MessageList,
+    Problem,
+    label_with_node,
+    to_problem,
+)
 from metalk8s_expand.runs.journal import record as journal_record
 from metalk8s_expand.runs.journal.record import NAME, NAMESPACE, JournalRecord
 from metalk8s_expand.runs.journal.writer import UPDATE_INTERVAL_S
 from metalk8s_expand.runs.locking import rules
 from metalk8s_expand.runs.locking.holder import HolderWatch, is_alive
 from metalk8s_expand.runs.locking.rules import Lease
-from metalk8s_expand.runs.output.log_lines import LogLine
+from metalk8s_expand.runs.output.lines import LogLine
 from metalk8s_expand.runs.unfinished_removals import Removals, select_open
 
 # How long to wait for the API server while following a run. It may restart as nodes are added.

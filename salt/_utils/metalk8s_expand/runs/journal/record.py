@@ -23,7 +23,7 @@ from metalk8s_expand.platform.kubernetes.objects import (
     get_uid,
 )
 from metalk8s_expand.platform.sanitize import sanitize_json
-from metalk8s_expand.runs.output.log_lines import LogLine, NodeUpdate
+from metalk8s_expand.runs.output.lines import LogLine, NodeUpdate
 from metalk8s_expand.runs.steps import StepName
 
 T = TypeVar("T")

@@ -22,13 +22,13 @@ from typing import Any, TypeVar
 
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, UnreachableError
-from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.kubernetes.client import (
     Kube,
     TimeLimit,
     retry_on_conflict,
     store_config_map,
 )
+from metalk8s_expand.platform.messages import Hint
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.journal import record
 from metalk8s_expand.runs.journal.record import (
@@ -43,7 +43,7 @@ from metalk8s_expand.runs.journal.record import (
 )
 from metalk8s_expand.runs.locking.lock import FOLLOW_HINT
 from metalk8s_expand.runs.locking.rules import LockLostError
-from metalk8s_expand.runs.output.log_lines import LogLine, NodeUpdate
+from metalk8s_expand.runs.output.lines import LogLine, NodeUpdate
 from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH, compute_digest
 from metalk8s_expand.runs.steps import StepName
 

@@ -26,13 +26,13 @@ from metalk8s_expand.platform.errors import (
     LockedError,
     UnreachableError,
 )
-from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.kubernetes.client import AttemptLimit, LeaseClient, retry_on_conflict
 from metalk8s_expand.platform.kubernetes.objects import (
     LEASE_NAME,
     LEASE_NAMESPACE,
     format_micro_time,
 )
+from metalk8s_expand.platform.messages import Command, Hint, build_command
 from metalk8s_expand.runs.locking import rules
 from metalk8s_expand.runs.locking.holder import HolderWatch, choose_run_id
 from metalk8s_expand.runs.locking.rules import (

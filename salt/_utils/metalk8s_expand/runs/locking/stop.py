@@ -11,9 +11,8 @@ from typing import Any, TypedDict, cast
 
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import ConflictError, DeadlineError
-from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.kubernetes.client import AttemptLimit, LeaseClient, retry_on_conflict
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.messages import Hint, Problem, to_problem
 from metalk8s_expand.runs.locking import rules
 from metalk8s_expand.runs.locking.holder import HolderWatch, has_ended, is_alive
 from metalk8s_expand.runs.locking.lock import FOLLOW_HINT, STATUS_HINT

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from metalk8s_expand.platform.console.formatting import format_count
-from metalk8s_expand.runs.output.log_lines import format_timer
+from metalk8s_expand.runs.output.lines import format_timer
 
 # Nobody can read more lines than this while they keep changing.
 MAX_LINES = 60

@@ -19,23 +19,24 @@ from __future__ import annotations
 import logging
 import os
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.clock import Clock, collect_problems
 from metalk8s_expand.platform.console.formatting import format_duration
-from metalk8s_expand.platform.console.launcher_form import adapt_text
-from metalk8s_expand.platform.hints import Message
+from metalk8s_expand.platform.console.salt_output import adapt_text
+from metalk8s_expand.platform.messages import Message, Problem
 from metalk8s_expand.platform.salt_calls.terminal import is_salt_run
-from metalk8s_expand.platform.sanitize import escape_control_chars
+from metalk8s_expand.platform.sanitize import escape_control_chars, sanitize
 from metalk8s_expand.runs.journal.record import JournalRecord
 from metalk8s_expand.runs.locking.holder import format_run_id
 from metalk8s_expand.runs.output.events import Event, StepState, build_step_event
+from metalk8s_expand.runs.output.lines import CLUSTER, LogLine, NodeUpdate, format_line
 from metalk8s_expand.runs.output.live_display import LiveDisplay, open_display
-from metalk8s_expand.runs.output.log_lines import CLUSTER, LogLine, NodeUpdate, format_line
 
 log = logging.getLogger(__name__)
+
 
 STDERR_FILENO = 2
 TRACE_VARIABLE = "METALK8S_EXPAND_TRACE"
@@ -43,6 +44,13 @@ TRACE_VARIABLE = "METALK8S_EXPAND_TRACE"
 WARNING = "warning"
 # One long node name must not push every message to the right.
 MAX_NAME_WIDTH = 24
+
+
+# Most waits end sooner than this, and need no line.
+FIRST_LINE_S = 15.0
+# The pause between two lines doubles, up to this limit.
+MAX_PAUSE_S = 240.0
+MAX_PROBLEM_LENGTH = 240
 
 
 class Progress:
@@ -216,3 +224,61 @@ class Progress:
             except RuntimeError:
                 # We are in a signal handler that interrupted another write to the same stream.
                 os.write(STDERR_FILENO, f"\n{text}\n".encode())
+
+
+class WaitNotice:
+    """Reports the reason for one wait.
+
+    The live display always shows the current reason. Without it, a line is printed once the wait
+    has lasted ``first_line_s``, and again whenever its duration has doubled.
+    """
+
+    def __init__(
+        self,
+        progress: Progress,
+        clock: Clock,
+        node: str,
+        step: str,
+        first_line_s: float = FIRST_LINE_S,
+    ) -> None:
+        self._progress = progress
+        self._clock = clock
+        self._node = node
+        self._step = step
+        self._started_at = clock.monotonic()
+        self._next_line_s = first_line_s
+        self._reason = ""
+
+    def update(self, reason: str | Message) -> None:
+        """Set the current reason, such as "waiting for the lock". Call this on every poll."""
+        reason = str(reason)
+        if reason != self._reason:
+            self._reason = reason
+            self._progress.set_detail(self._node, self._step, reason)
+        waited_s = self._clock.monotonic() - self._started_at
+        if waited_s < self._next_line_s:
+            return
+        while self._next_line_s <= waited_s:
+            self._next_line_s += min(self._next_line_s, MAX_PAUSE_S)
+        self._progress.report_wait(self._node, self._step, reason, waited_s)
+
+    def watch(
+        self, find_problems: Callable[[], Sequence[Problem]]
+    ) -> Callable[[], Sequence[Problem]]:
+        """Wrap a polled check, so that its problems are reported as the reason for the wait."""
+
+        def find_and_report() -> Sequence[Problem]:
+            problems = collect_problems(find_problems)
+            if problems:
+                self.update(describe_problems(problems))
+            return problems
+
+        return find_and_report
+
+
+def describe_problems(problems: Sequence[Problem]) -> str:
+    """Describe a wait by the first of the problems that keep it from ending."""
+    text = f"waiting: {sanitize(problems[0], MAX_PROBLEM_LENGTH)}"
+    if len(problems) > 1:
+        text += f" (and {len(problems) - 1} more)"
+    return text

@@ -10,9 +10,15 @@ from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.platform.console.formatting import format_count, format_duration
 from metalk8s_expand.platform.console.markup import Html, fold, join, print_blocks, tag
 from metalk8s_expand.platform.console.text import Block, build_paragraph
-from metalk8s_expand.runs.reports.cluster_state import READY, format_tolerance, measure_tolerance
 from metalk8s_expand.runs.reports.loader import LoadedNode, LoadedReport, NodeOutcome, Span
-from metalk8s_expand.runs.reports.schema import ClusterStateData, MemberData, NodeStateData
+from metalk8s_expand.runs.reports.report import (
+    READY,
+    ClusterStateData,
+    MemberData,
+    NodeStateData,
+    format_tolerance,
+    measure_tolerance,
+)
 from metalk8s_expand.runs.reports.timeline import find_critical_path
 
 # Every outcome has a symbol, so that the page does not rely on color alone.

@@ -8,14 +8,19 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from metalk8s_expand.cluster.workloads.loss_rules import Loss, load_loss
-from metalk8s_expand.platform.console.error_text import LoadedError, load_error
+from metalk8s_expand.platform.console.messages import LoadedError, load_error
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.errors import StoppedError
-from metalk8s_expand.platform.hints import Hint, load_hint
-from metalk8s_expand.platform.problems import GENERAL_CODE, Problem, load_problems, to_problem
+from metalk8s_expand.platform.messages import (
+    GENERAL_CODE,
+    Hint,
+    Problem,
+    load_hint,
+    load_problems,
+    to_problem,
+)
 from metalk8s_expand.runs.reports.current_notes import settle_predictions
-from metalk8s_expand.runs.reports.phases import PHASE_LABELS
-from metalk8s_expand.runs.reports.schema import ClusterStateData
+from metalk8s_expand.runs.reports.report import PHASE_LABELS, ClusterStateData
 from metalk8s_expand.runs.steps import StepName
 
 # How release 0.1.0 began a message about a node: "node w-1: ", "w-1: " or "w-1 is ".

@@ -1,18 +1,103 @@
-"""The results of adding or removing nodes: for each step, for each node and for the whole run.
-
-The keys of their JSON form are part of the public interface. Times are in seconds, and ``started``
-counts from the epoch.
-"""
+"""What a run collects for its report: results, phases and the cluster's state."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from typing import Any, TypedDict, cast
 
+from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.cluster.etcd.members import Member
+from metalk8s_expand.cluster.nodes import health, roles, termination
+from metalk8s_expand.cluster.nodes.cordon import CORDON_TAINT, is_cordoned
+from metalk8s_expand.platform.console.formatting import format_count
+from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.errors import ErrorData, ExpandError
-from metalk8s_expand.platform.hints import Hint, Message, Text, serialize_commands
-from metalk8s_expand.platform.problems import Problem, serialize_details, serialize_texts
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels, get_name, get_taints
+from metalk8s_expand.platform.messages import (
+    Hint,
+    Message,
+    Problem,
+    ProblemData,
+    Text,
+    serialize_commands,
+    serialize_details,
+    serialize_texts,
+)
+from metalk8s_expand.platform.sanitize import sanitize_json
+
+UNCHANGED_CODE = "node-unchanged"
+
+
+READY = "ready"
+
+
+class FollowUpData(TypedDict):
+    """Work that is left to the operator."""
+
+    code: str
+    nodes: list[str]
+    # The text without the names of the nodes.
+    message: str
+    commands: list[str]
+
+
+class NodeStateData(TypedDict):
+    name: str
+    roles: list[str]
+    # Each has the form "key:effect".
+    taints: list[str]
+    # For example "ready", "not ready" or "not deployed".
+    state: str
+    cordoned: bool
+
+
+class MemberData(TypedDict):
+    """An etcd member, in a report and in the result of ``status``."""
+
+    name: str
+    learner: bool
+    # None if its health is unknown.
+    healthy: bool | None
+    leads: bool
+    # In bytes.
+    db_size: int | None
+
+
+class ClusterStateData(TypedDict):
+    # Sorted by name.
+    nodes: list[NodeStateData]
+    # None if etcd did not respond.
+    etcd: list[MemberData] | None
+
+
+class ClusterChangeData(TypedDict):
+    """The cluster before and after a run. A state is None if it could not be read."""
+
+    before: ClusterStateData | None
+    after: ClusterStateData | None
+
+
+def build_follow_up(code: str, nodes: Iterable[str], message: Text) -> FollowUpData:
+    return {
+        "code": code,
+        "nodes": list(nodes),
+        "message": str(message),
+        "commands": serialize_commands(message),
+    }
+
+
+def add_note(report: dict[str, Any], note: Problem) -> None:
+    """Add a note to a report that is already in its JSON form."""
+    report["notes"] = [*report["notes"], note.text]
+    report["note_details"] = [*report.get("note_details", ()), note.as_dict()]
+
+
+# The results of adding or removing nodes: for each step, for each node and for the whole run.
+#
+# The keys of their JSON form are part of the public interface. Times are in seconds, and
+# ``started`` counts from the epoch.
 
 
 def build_skip_note(node: str, reason: Text) -> Problem:
@@ -96,3 +181,215 @@ class Report:
             "note_details": serialize_details(self.notes),
             "snapshot": None if self.snapshot is None else dict(self.snapshot),
         }
+
+
+class PhaseName(StrEnum):
+    """The names of the phases in the JSON report. They are part of the public interface."""
+
+    # For the lock, and for the jobs of earlier runs.
+    WAITING = "waiting"
+    PLANNING = "planning"
+    SNAPSHOT = "snapshot"
+    SALT_SSH = "salt_ssh"
+    CANARY = "canary"
+    COREDNS = "coredns"
+    PROXIES = "proxies"
+    REFERENCES = "references"
+    FINAL_CHECKS = "final_checks"
+
+
+PHASE_LABELS: dict[str, str] = {
+    PhaseName.WAITING: "wait for earlier runs",
+    PhaseName.PLANNING: "planning",
+    PhaseName.SNAPSHOT: "etcd snapshot",
+    PhaseName.SALT_SSH: "salt-ssh setup",
+    PhaseName.CANARY: "canary check",
+    PhaseName.COREDNS: "CoreDNS restart",
+    PhaseName.PROXIES: "API proxy updates",
+    PhaseName.REFERENCES: "references to the node",
+    PhaseName.FINAL_CHECKS: "final checks",
+}
+
+# Every run passes through these phases, but they often have nothing to do. They are only recorded
+# if they take noticeable time.
+_OFTEN_IDLE = (PhaseName.WAITING, PhaseName.SALT_SSH, PhaseName.PROXIES, PhaseName.REFERENCES)
+MIN_NOTICEABLE_S = 1.0
+
+
+class PhaseData(TypedDict):
+    # A value of ``PhaseName``. The same name may occur more than once.
+    name: str
+    started: float
+    elapsed: float
+
+
+class PhaseLog:
+    """The phases that a run has been through. ``now`` returns the seconds since the epoch."""
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now = now
+        self._phases: list[PhaseData] = []
+
+    def record(self, name: PhaseName, started: float) -> None:
+        """Record a phase that has just finished."""
+        # The system's time may have been set back in the meantime.
+        elapsed = max(0.0, self._now() - started)
+        if name in _OFTEN_IDLE and elapsed < MIN_NOTICEABLE_S:
+            return
+        self._phases.append({"name": name.value, "started": started, "elapsed": round(elapsed, 3)})
+
+    @contextmanager
+    def measure(self, name: PhaseName) -> Iterator[None]:
+        """Record a ``with`` block as a phase, even if it fails."""
+        started = self._now()
+        try:
+            yield
+        finally:
+            self.record(name, started)
+
+    def as_list(self) -> list[PhaseData]:
+        return sorted(self._phases, key=lambda phase: phase["started"])
+
+
+def describe_cluster(
+    nodes: Iterable[NodeObject], members: Sequence[Member] | None
+) -> ClusterStateData:
+    """Summarize the cluster for a report. ``members`` is None if etcd did not respond."""
+    state: ClusterStateData = {
+        "nodes": [_describe_node(node) for node in sorted(nodes, key=get_name)],
+        "etcd": None if members is None else [describe_member(member) for member in members],
+    }
+    return cast(ClusterStateData, sanitize_json(state))
+
+
+def describe_member(member: Member) -> MemberData:
+    return {
+        "name": member.name or "(never started)",
+        "learner": member.learner,
+        "healthy": member.healthy,
+        "leads": member.is_leader,
+        "db_size": member.db_size,
+    }
+
+
+def count_voters(state: ClusterStateData | None) -> int:
+    members = state["etcd"] if state else None
+    return sum(not member["learner"] for member in members or ())
+
+
+def measure_tolerance(state: ClusterStateData) -> dict[str, int]:
+    """Return the figures of ``quorum.compute_tolerance`` for the members in a report."""
+    voters = count_voters(state)
+    healthy = sum(bool(each["healthy"]) and not each["learner"] for each in state["etcd"] or ())
+    needed = quorum.compute_quorum(max(voters, 1))
+    return {"voters": voters, "healthy": healthy, "needed": needed, "failures": healthy - needed}
+
+
+def format_tolerance(etcd: Mapping[str, Any]) -> str:
+    """For example: "3 voters, 3 healthy, 2 needed: tolerates 1 further failure"."""
+    voters, margin = format_count(etcd["voters"], "voter"), format_margin(etcd["failures"])
+    return f"{voters}, {etcd['healthy']} healthy, {etcd['needed']} needed: {margin}"
+
+
+def format_margin(failures: int) -> str:
+    if failures < 0:
+        return "has no quorum"
+    if failures == 0:
+        return "tolerates no further failure"
+    return f"tolerates {format_count(failures, 'further failure')}"
+
+
+def _describe_node(node: NodeObject) -> NodeStateData:
+    # The field ``cordoned`` says the same as its taint.
+    taints = [taint for taint in get_taints(node) if taint.get("key") != CORDON_TAINT]
+    return {
+        "name": get_name(node),
+        "roles": list(roles.parse_roles(get_labels(node))),
+        "taints": [f"{taint.get('key')}:{taint.get('effect')}" for taint in taints],
+        "state": _classify_node(node),
+        "cordoned": is_cordoned(node),
+    }
+
+
+def _classify_node(node: NodeObject) -> str:
+    if termination.is_terminating(node):
+        return termination.STATE
+    if not health.is_deployed(node):
+        return "not deployed"
+    return "not ready" if health.find_ready_problems(node) else READY
+
+
+class ReportDetails(TypedDict, total=False):
+    """The keys of a report that not every kind of operation has."""
+
+    follow_up: list[FollowUpData]
+    accepted_losses: Sequence[Mapping[str, object]]
+    unrecovered_workloads: Sequence[Mapping[str, object]]
+    # Those of an expansion. ``untested`` is what its final checks did not cover.
+    untested: list[str]
+    untested_details: list[ProblemData]
+    unchanged_nodes: list[str]
+    planned_work: dict[str, list[str]]
+    # How the Nodes differed from the declaration: ``path``, ``found``, ``wanted`` and ``nodes``.
+    changes: Sequence[Mapping[str, object]]
+    # The selected hosts that are prepared after a preparation.
+    prepared: list[str]
+    # The keys of a removal.
+    plan: Mapping[str, object]
+    blocked_pods: Sequence[Mapping[str, object]]
+    removed: str
+    removed_nodes: list[str]
+    # Those of a replacement.
+    replacement: Mapping[str, object]
+    replaced: str
+
+
+@dataclass(frozen=True)
+class OperationResult:
+    """What one or more operations of a run have done."""
+
+    report: Report
+    # Whether there was nothing to do.
+    is_unchanged: bool
+    phases: Sequence[PhaseData]
+    details: ReportDetails
+    # What planning saw. Reading it apart from planning would list all Nodes once more.
+    cluster_before: ClusterStateData | None
+
+    def combine(self, later: OperationResult) -> OperationResult:
+        """Add the result of a later operation of another kind.
+
+        A node that both worked on has two entries. The first failure sets the exit code.
+        """
+        shared_keys = self.details.keys() & later.details.keys()
+        assert shared_keys <= {"follow_up"}, "details would be overwritten"
+        follow_up = [*self.details.get("follow_up", ()), *later.details.get("follow_up", ())]
+        report = replace(
+            later.report,
+            nodes=self.report.nodes + later.report.nodes,
+            ok=self.report.ok and later.report.ok,
+            retcode=self.report.retcode or later.report.retcode,
+            notes=tuple(dict.fromkeys(self.report.notes + later.report.notes)),
+            error=self.report.error or later.report.error,
+            snapshot=self.report.snapshot or later.report.snapshot,
+        )
+        return OperationResult(
+            report,
+            is_unchanged=self.is_unchanged and later.is_unchanged,
+            phases=[*self.phases, *later.phases],
+            details={**self.details, **later.details, "follow_up": follow_up},
+            cluster_before=self.cluster_before,
+        )
+
+    def with_details(self, details: ReportDetails) -> OperationResult:
+        return replace(self, details={**self.details, **details})
+
+    def with_notes(self, *notes: Problem) -> OperationResult:
+        return replace(self, report=replace(self.report, notes=(*self.report.notes, *notes)))
+
+    def with_failure(self, error: ExpandError) -> OperationResult:
+        if not self.report.ok:
+            return self
+        return replace(
+            self, report=replace(self.report, ok=False, retcode=error.retcode, error=error)
+        )

@@ -14,7 +14,6 @@ import pytest
 from metalk8s_expand.cluster import coredns
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments.cluster_wide import saltenv_inspector
-from metalk8s_expand.deployments.metalk8s import saltenvs
 from metalk8s_expand.deployments.metalk8s.adjustments.inspection import Inspection
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
@@ -102,7 +101,9 @@ def test_setting_turns_all_adjustments_off(metalk8s):
     assert "adjust_deployment" in found["reason"]
 
 
-@mock.patch.object(saltenvs, "inspect_deployment", lambda *_: Inspection(accepts_learner=True))
+@mock.patch.object(
+    saltenv_inspector, "inspect_deployment", lambda *_: Inspection(accepts_learner=True)
+)
 def test_absent_disruption_needs_no_adjustment(metalk8s):
     found = read_saltenvs(metalk8s)[SALTENV]
 
@@ -110,7 +111,7 @@ def test_absent_disruption_needs_no_adjustment(metalk8s):
     assert found["reason"] is None
 
 
-@mock.patch.object(saltenvs, "inspect_deployment", lambda *_: ADJUSTED)
+@mock.patch.object(saltenv_inspector, "inspect_deployment", lambda *_: ADJUSTED)
 def test_only_metalk8s_saltenvs_are_listed_and_newer_releases_are_unknown(metalk8s):
     expected = dict.fromkeys(("128.0.1", "133.0.18", "134.0.5"), True)
     expected |= dict.fromkeys(("127.0.1", "134.0.99", "134.1.0", "134.0.0-dev", "next"), False)
@@ -125,7 +126,7 @@ def test_only_metalk8s_saltenvs_are_listed_and_newer_releases_are_unknown(metalk
     assert all(each["adjustments"] == all_are("applies") for each in found)
 
 
-@mock.patch.object(saltenvs, "inspect_deployment", lambda *_: signal.pause())
+@mock.patch.object(saltenv_inspector, "inspect_deployment", lambda *_: signal.pause())
 def test_rendering_that_hangs_is_abandoned(metalk8s):
     children = set(psutil.Process().children())
 
@@ -142,7 +143,7 @@ def test_text_has_a_line_for_each_saltenv_even_if_a_process_dies(metalk8s):
     add_saltenv(metalk8s, "metalk8s-99.0.0")
     metalk8s.opts["__cli"] = "salt-run"
 
-    with mock.patch.object(saltenvs, "inspect_deployment", inspect):
+    with mock.patch.object(saltenv_inspector, "inspect_deployment", inspect):
         text = metalk8s.call("status", certificates=False)["text"]
 
     _, working, failed = text.split("\n- metalk8s-")
@@ -158,7 +159,7 @@ def test_following_a_run_inspects_once(metalk8s):
         calls.value += 1
         return ADJUSTED
 
-    with mock.patch.object(saltenvs, "inspect_deployment", inspect):
+    with mock.patch.object(saltenv_inspector, "inspect_deployment", inspect):
         read_saltenvs(metalk8s, follow=True)
 
     assert calls.value == 1

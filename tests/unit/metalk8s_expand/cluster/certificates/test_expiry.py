@@ -9,7 +9,7 @@ import pytest
 
 from metalk8s_expand.cluster.certificates import expiry
 from metalk8s_expand.cluster.certificates.expiry import DAY_S, ExpiryThresholds
-from metalk8s_expand.platform.problems import serialize_texts
+from metalk8s_expand.platform.messages import serialize_texts
 
 LIMITS = ExpiryThresholds(error=7, warning=30)
 ROOT = Path(__file__).resolve().parents[5]

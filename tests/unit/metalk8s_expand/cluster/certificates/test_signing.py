@@ -25,7 +25,7 @@ from metalk8s_expand.cluster.certificates.x509 import (
 )
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
-from metalk8s_expand.platform.problems import serialize_texts
+from metalk8s_expand.platform.messages import serialize_texts
 from tests.fakes.certificate_authority import CertificateAuthority
 
 NODE = signing_policies.Subject("w-1", "192.0.2.3", (roles.NODE,))

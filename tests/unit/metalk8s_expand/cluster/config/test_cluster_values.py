@@ -9,7 +9,7 @@ import pytest
 
 from metalk8s_expand.cluster.config import cluster_values
 from metalk8s_expand.cluster.config.cluster_values import ClusterConfiguration, SourcedValue
-from metalk8s_expand.platform.problems import serialize_texts
+from metalk8s_expand.platform.messages import serialize_texts
 
 PATH = "/etc/metalk8s/bootstrap.yaml"
 PLANES: dict[str, Any] = {

@@ -15,8 +15,7 @@ from hypothesis import strategies as st
 
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.deployments.standalone.host import etcd_member, fence
-from metalk8s_expand.deployments.standalone.host.etcd_files import MemberFiles
-from metalk8s_expand.deployments.standalone.host.etcd_startup import StartupStatus
+from metalk8s_expand.deployments.standalone.host.local_etcd import MemberFiles, StartupStatus
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import DeployError, QuorumError
 from metalk8s_expand.runs.locking.rules import LockLostError

@@ -13,8 +13,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from metalk8s_expand.deployments.standalone.host import etcd_startup
-from metalk8s_expand.deployments.standalone.host.etcd_startup import (
+from metalk8s_expand.deployments.standalone.host import local_etcd
+from metalk8s_expand.deployments.standalone.host.local_etcd import (
     GRACE_PERIOD_S,
     STALL_THRESHOLD_S,
     LocalServer,
@@ -49,7 +49,7 @@ class Handler(BaseHTTPRequestHandler):
 def serving() -> Iterator[None]:
     """Serve the metrics of a learner that waits."""
     server = HTTPServer(("127.0.0.1", 0), Handler)
-    with mock.patch.object(etcd_startup, "METRICS_ENDPOINT", server.server_address):
+    with mock.patch.object(local_etcd, "METRICS_ENDPOINT", server.server_address):
         thread = Thread(target=server.serve_forever, args=(0.05,))
         thread.start()
         yield
@@ -65,7 +65,7 @@ def test_stalled_learner_is_detected_from_its_metrics() -> None:
 
 def test_process_without_metrics_counts_as_starting() -> None:
     """Its client port is already open, but a request to it would block until startup is over."""
-    with mock.patch.object(etcd_startup, "METRICS_ENDPOINT", ("127.0.0.1", 1)):
+    with mock.patch.object(local_etcd, "METRICS_ENDPOINT", ("127.0.0.1", 1)):
         assert LocalServer(CONFIG).read_status() == StartupStatus(starting=True)
 
 
@@ -81,8 +81,8 @@ class TestTerminate:
             sent.append((pid, number))
 
         with (
-            mock.patch.object(etcd_startup, "PROC", tmp_path),
-            mock.patch.object(etcd_startup.os, "kill", kill),
+            mock.patch.object(local_etcd, "PROC", tmp_path),
+            mock.patch.object(local_etcd.os, "kill", kill),
         ):
             yield sent
 

@@ -13,7 +13,7 @@ import pytest
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.roles import Taint
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
-from metalk8s_expand.deployments.standalone import node_pillar, pillar_hosts
+from metalk8s_expand.deployments.standalone import node_pillar
 
 CLUSTER: dict[str, Any] = {
     "bootstrap": {
@@ -57,8 +57,8 @@ DECLARED = [
 
 def hosts(
     *nodes: dict[str, Any], declaration: list[NodeSpec] = DECLARED
-) -> dict[str, pillar_hosts.PillarHost]:
-    return pillar_hosts.collect_hosts(CLUSTER, declaration, nodes)
+) -> dict[str, node_pillar.PillarHost]:
+    return node_pillar.collect_hosts(CLUSTER, declaration, nodes)
 
 
 @pytest.fixture

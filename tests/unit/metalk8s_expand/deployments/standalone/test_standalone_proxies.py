@@ -12,8 +12,9 @@ from metalk8s_expand.cluster import context
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL, VERSION_LABEL
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments import detection
 from metalk8s_expand.deployments.cluster_wide import proxy_update, stale_proxies
-from metalk8s_expand.deployments.standalone import proxies, sls_names
+from metalk8s_expand.deployments.standalone import proxies
 from metalk8s_expand.deployments.standalone.proxies import ProxyUpdate
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.salt import saltenv
@@ -43,7 +44,7 @@ def minions() -> Iterator[FakeMinions]:
     fake = FakeMinions(every=lambda name: WORKED)
 
     trees = (
-        (THEIRS, saltenv.ORCHESTRATION), (OURS, saltenv.ORCHESTRATION), (OURS, sls_names.RENEWAL)
+        (THEIRS, saltenv.ORCHESTRATION), (OURS, saltenv.ORCHESTRATION), (OURS, detection.RENEWAL)
     )  # fmt: skip
     files = mock.Mock(**{"has_sls.side_effect": lambda sls, env: (env, sls) in trees})
     files.saltenvs.return_value = [THEIRS, OURS]
@@ -69,7 +70,7 @@ def test_ready_nodes_are_updated_in_batches_and_others_are_marked(minions: FakeM
     assert result == ProxyUpdate(("a",), ("c", "b", "d"))
     [(first, _, _), (names, function, arguments)] = minions.asked
     assert (first, names, function) == (["a"], ["b", "d"], "state.sls")
-    assert arguments[0] == sls_names.APISERVER_PROXY
+    assert arguments[0] == detection.APISERVER_PROXY
     assert arguments[1]["saltenv"] == OURS
     assert marked(kube) == ["b", "c", "d"]
     assert result.job_returns == {"b": NO_ANSWER, "c": None, "d": {"state": {"result": False}}}

@@ -11,7 +11,7 @@ from metalk8s_expand.cluster.nodes import cordon, manifest, roles
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.metalk8s import references, releases
 from metalk8s_expand.platform.errors import QuorumError
-from metalk8s_expand.platform.problems import to_problem
+from metalk8s_expand.platform.messages import to_problem
 from metalk8s_expand.runs.reports import current_notes
 from tests.fakes.orchestrations import SUCCESS
 from tests.results import read_deployment

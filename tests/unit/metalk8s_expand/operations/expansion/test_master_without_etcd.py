@@ -2,7 +2,7 @@
 
 import pytest
 
-from metalk8s_expand.deployments.standalone import sls_names
+from metalk8s_expand.deployments import detection
 from metalk8s_expand.platform.errors import SettingsError
 from tests.fakes.runner import PILLAR
 from tests.simulation.cluster import METALK8S
@@ -19,7 +19,7 @@ def make_master_only(cluster, name):
 
 @pytest.fixture
 def _standalone(tmp_path):
-    sls = tmp_path / "tree" / f"{sls_names.RENEWAL.replace('.', '/')}.sls"
+    sls = tmp_path / "tree" / f"{detection.RENEWAL.replace('.', '/')}.sls"
     sls.parent.mkdir(parents=True)
     sls.touch()
 

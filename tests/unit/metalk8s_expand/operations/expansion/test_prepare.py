@@ -15,7 +15,7 @@ from metalk8s_expand.cluster.hosts.minion_key import ACCEPTED
 from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.commands.context import CommandContext
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection
-from metalk8s_expand.deployments.metalk8s.installer import INSTALLER
+from metalk8s_expand.deployments.metalk8s.deployment import INSTALLER
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.platform.salt.no_op_states import OVERRIDES_KEY

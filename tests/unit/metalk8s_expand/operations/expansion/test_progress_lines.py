@@ -10,7 +10,7 @@ import pytest
 
 from metalk8s_expand.cluster import etcd_snapshot
 from metalk8s_expand.deployments.health import verification
-from metalk8s_expand.deployments.standalone.installer import JOIN_STATE_ID, STATE_ACTIVITIES
+from metalk8s_expand.deployments.standalone.deployment import JOIN_STATE_ID, STATE_ACTIVITIES
 from metalk8s_expand.platform.errors import LockedError, UnreachableError
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.locking.lock import acquire

@@ -21,9 +21,9 @@ from metalk8s_expand.cluster.nodes.heartbeats import watch_heartbeats
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.traits import Adjustments, PreparationStates
-from metalk8s_expand.deployments.metalk8s.installer import TRAITS as METALK8S
-from metalk8s_expand.deployments.standalone.installer import INSTALLER
-from metalk8s_expand.deployments.standalone.installer import TRAITS as STANDALONE
+from metalk8s_expand.deployments.metalk8s.deployment import TRAITS as METALK8S
+from metalk8s_expand.deployments.standalone.deployment import INSTALLER
+from metalk8s_expand.deployments.standalone.deployment import TRAITS as STANDALONE
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.builder import add_prepare_step, build_plan
 from metalk8s_expand.operations.expansion.scheduling import scheduler
@@ -38,8 +38,8 @@ from metalk8s_expand.platform.errors import (
     SettingsError,
     UnreachableError,
 )
-from metalk8s_expand.platform.hints import Command
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH
+from metalk8s_expand.platform.messages import Command
 from metalk8s_expand.platform.salt.saltenv import PREPARATION
 from metalk8s_expand.runs.context import RunContext
 from tests.fakes.clock import FakeClock

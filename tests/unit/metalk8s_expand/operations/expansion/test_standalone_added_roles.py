@@ -9,7 +9,7 @@ import pytest
 
 from metalk8s_expand.cluster.etcd.members import format_peer_url
 from metalk8s_expand.cluster.nodes import roles
-from metalk8s_expand.deployments.standalone import sls_names
+from metalk8s_expand.deployments import detection
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH
 from metalk8s_expand.platform.salt import master, minions
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION
@@ -49,7 +49,7 @@ def site(tmp_path, clock, patches):
     """Return a site whose worker w-1 is declared with the etcd role too."""
     fake = FakeSite(tmp_path, clock, patches, build_pillar("etcd"))
     # Only the standalone deployment has this file.
-    (tmp_path / "tree" / f"{sls_names.RENEWAL.replace('.', '/')}.sls").touch()
+    (tmp_path / "tree" / f"{detection.RENEWAL.replace('.', '/')}.sls").touch()
     worker = {**node("w-1"), "spec": {}}
     worker["metadata"]["uid"] = "uid-w-1"
     worker["status"]["nodeInfo"]["machineID"] = hosts.facts()["machine_id"]

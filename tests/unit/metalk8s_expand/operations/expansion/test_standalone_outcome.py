@@ -12,7 +12,6 @@ from metalk8s_expand.cluster.config.settings import parse
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from metalk8s_expand.commands.context import CommandContext
 from metalk8s_expand.deployments import detection
-from metalk8s_expand.deployments.standalone import sls_names
 from metalk8s_expand.operations.preflight import hosts
 from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.platform.salt import minions
@@ -33,7 +32,7 @@ FAULTS = ("labeled", "down", "cordoned", "deleted", "relabeled")
 def create_site(root, patches, pillar):
     site = FakeSite(root, FakeClock(), patches, pillar)
     # Only the standalone deployment has this file.
-    (root / "tree" / f"{sls_names.RENEWAL.replace('.', '/')}.sls").touch()
+    (root / "tree" / f"{detection.RENEWAL.replace('.', '/')}.sls").touch()
     client = site.cluster.salt
     client.every = lambda name: client.asked[-1][1] != "state.sls" or {"state": {"result": True}}
     for owner, name, replacement in (

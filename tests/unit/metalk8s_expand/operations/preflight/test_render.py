@@ -8,7 +8,7 @@ from metalk8s_expand.operations.preflight.findings import Finding, PreflightResu
 from metalk8s_expand.operations.preflight.render import format_unknown_checks, render_preflight
 from metalk8s_expand.platform.console.text import DEFAULT_WIDTH, MAX_HEIGHT, render_text
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.problems import to_problem
+from metalk8s_expand.platform.messages import to_problem
 
 
 def finding(node="w-1", check="ports", severity="error", **texts):

@@ -12,7 +12,7 @@ import pytest
 from metalk8s_expand.operations.removal import etcd_steps
 from metalk8s_expand.platform.errors import QuorumError, UnreachableError
 from metalk8s_expand.runs.locking.rules import LockLostError
-from metalk8s_expand.runs.output.step_messages import NOTHING_TO_DO
+from metalk8s_expand.runs.output.lines import NOTHING_TO_DO
 from tests.fakes.clock import FakeClock
 from tests.fakes.etcd_members import FakeEtcd, voter
 from tests.fakes.removal import removal_of, run_step

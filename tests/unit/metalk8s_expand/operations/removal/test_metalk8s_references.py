@@ -10,9 +10,9 @@ import mock
 import pytest
 
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
+from metalk8s_expand.deployments import detection
 from metalk8s_expand.deployments.cluster_wide import proxy_update
 from metalk8s_expand.deployments.metalk8s import references, releases
-from metalk8s_expand.deployments.standalone import sls_names
 from metalk8s_expand.operations.removal import cleanup
 from metalk8s_expand.platform.child_process import ensure_can_fork
 from metalk8s_expand.platform.errors import UnreachableError
@@ -163,7 +163,7 @@ def test_sls_that_the_tree_lacks_is_not_run(cluster: Cluster, lists: NodeLists) 
 
 
 def test_nothing_is_run_without_metalk8s(cluster: Cluster, lists: NodeLists) -> None:
-    cluster.master.write_sls(sls_names.RENEWAL)
+    cluster.master.write_sls(detection.RENEWAL)
     assert (cluster.remove("w-1")["retcode"], lists.started) == (0, [])
 
 

@@ -21,7 +21,7 @@ from metalk8s_expand.runs.journal.writer import JournalWriter
 from metalk8s_expand.runs.locking.holder import describe_this_process
 from metalk8s_expand.runs.locking.lock import acquire
 from metalk8s_expand.runs.locking.rules import STOP_ANNOTATION
-from metalk8s_expand.runs.reports.history import render_history
+from metalk8s_expand.runs.reports.render import render_history
 from tests.fakes.clock import FakeClock
 from tests.fakes.etcd_members import voter
 from tests.fakes.leases import who

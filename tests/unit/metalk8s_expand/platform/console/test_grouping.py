@@ -7,14 +7,14 @@ from collections.abc import Collection, Iterable
 from hypothesis import given
 from hypothesis import strategies as st
 
-from metalk8s_expand.platform.console.grouping import (
+from metalk8s_expand.platform.console.messages import (
     MAX_UNGROUPED,
     build_message_block,
     group_by_cause,
     group_messages,
     group_rows,
 )
-from metalk8s_expand.platform.problems import (
+from metalk8s_expand.platform.messages import (
     MessageList,
     Problem,
     describe_node,

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from metalk8s_expand.platform.console.names import compress_names, format_names
+from metalk8s_expand.platform.console.formatting import compress_names, format_names
 
 NAMES = st.lists(st.text("ab01.-", min_size=1, max_size=6), max_size=20)
 NUMBERED = st.lists(

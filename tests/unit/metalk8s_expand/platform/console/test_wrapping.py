@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from metalk8s_expand.platform.console.error_text import render_error
+from metalk8s_expand.platform.console.messages import render_error
 from metalk8s_expand.platform.console.text import (
     MAX_HEIGHT,
     Block,
@@ -16,8 +16,7 @@ from metalk8s_expand.platform.console.text import (
     render_text,
 )
 from metalk8s_expand.platform.errors import DeployError, InvalidField
-from metalk8s_expand.platform.hints import Command, Hint, build_command
-from metalk8s_expand.platform.problems import describe_node
+from metalk8s_expand.platform.messages import Command, Hint, build_command, describe_node
 from metalk8s_expand.runs.reports.render import render_report
 from metalk8s_expand.runs.reports.report import NodeReport, Report
 

@@ -14,7 +14,7 @@ import salt.utils.args
 from hypothesis import given
 from hypothesis import strategies as st
 
-from metalk8s_expand.platform.hints import build_command
+from metalk8s_expand.platform.messages import build_command
 from tests import extension
 
 RUNNER = extension.load("runners", "metalk8s_expand")

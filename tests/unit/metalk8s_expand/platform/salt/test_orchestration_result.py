@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from metalk8s_expand.platform.problems import serialize_texts
+from metalk8s_expand.platform.messages import serialize_texts
 from metalk8s_expand.platform.salt import orchestration_result
 
 

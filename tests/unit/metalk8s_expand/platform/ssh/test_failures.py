@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from metalk8s_expand.platform.hints import Hint
+from metalk8s_expand.platform.messages import Hint
 from metalk8s_expand.platform.ssh.failures import HINTS, SSHFailure
 from metalk8s_expand.platform.ssh.target import Target
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from metalk8s_expand.runs.reports.cluster_state import describe_cluster
+from metalk8s_expand.runs.reports.report import describe_cluster
 from tests.fakes.etcd_members import voter
 from tests.fakes.nodes import infra
 from tests.fakes.runner import node

@@ -14,8 +14,7 @@ from typing import IO, TypedDict
 
 from metalk8s_expand.deployments.standalone import minion_script
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
-from metalk8s_expand.platform.hints import Command, Hint
-from metalk8s_expand.platform.problems import to_problem
+from metalk8s_expand.platform.messages import Command, Hint, to_problem
 
 log = logging.getLogger(__name__)
 

@@ -26,10 +26,10 @@ from metalk8s_expand.cluster.etcd.members import (
     format_client_url,
     format_peer_url,
 )
-from metalk8s_expand.deployments.standalone.host.etcd_files import MemberFiles
-from metalk8s_expand.deployments.standalone.host.etcd_startup import (
+from metalk8s_expand.deployments.standalone.host.local_etcd import (
     METRICS_ENDPOINT,
     LocalServer,
+    MemberFiles,
     StartupMonitor,
 )
 from metalk8s_expand.platform.clock import Clock, Pending, Wait, retry_until, wait_until
@@ -40,9 +40,8 @@ from metalk8s_expand.platform.errors import (
     QuorumError,
     UnreachableError,
 )
-from metalk8s_expand.platform.hints import Hint
+from metalk8s_expand.platform.messages import Hint, to_problem
 from metalk8s_expand.platform.parsing import addresses
-from metalk8s_expand.platform.problems import to_problem
 
 log = logging.getLogger(__name__)
 

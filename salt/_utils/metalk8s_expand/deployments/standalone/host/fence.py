@@ -21,9 +21,8 @@ from typing import TypedDict
 from metalk8s_expand.platform.clock import Clock, Pending, Wait, poll_until
 from metalk8s_expand.platform.errors import ConflictError, DeployError, SettingsError
 from metalk8s_expand.platform.files import replace_file
-from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.kubernetes.objects import LEASE_NAME, LEASE_NAMESPACE
-from metalk8s_expand.platform.problems import to_problem
+from metalk8s_expand.platform.messages import Command, Hint, build_command, to_problem
 from metalk8s_expand.runs.locking.rules import LockLostError
 
 log = logging.getLogger(__name__)

@@ -19,10 +19,9 @@ from metalk8s_expand.cluster.nodes.node_addresses import get_pod_cidr
 from metalk8s_expand.cluster.nodes.pod_routes import FLANNEL_PREFIX
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
-from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_annotations
+from metalk8s_expand.platform.messages import Command, Hint, Problem, describe_node, to_problem
 from metalk8s_expand.platform.parsing.addresses import join_host_port
-from metalk8s_expand.platform.problems import Problem, describe_node, to_problem
 from metalk8s_expand.platform.remote import reset_host
 from metalk8s_expand.platform.sanitize import quote_error, sanitize
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from metalk8s_expand.platform.errors import DeployError
-from metalk8s_expand.platform.problems import to_problem
+from metalk8s_expand.platform.messages import to_problem
 
 # When a new cluster is bootstrapped, this file is written only after all secrets exist.
 API_SERVER_MANIFEST = "/etc/kubernetes/manifests/kube-apiserver.yaml"

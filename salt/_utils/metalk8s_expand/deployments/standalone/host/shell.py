@@ -6,7 +6,7 @@ import shlex
 import subprocess
 
 from metalk8s_expand.platform.errors import DeployError
-from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.messages import Command, Hint
 from metalk8s_expand.platform.remote.redact_logs import redact
 from metalk8s_expand.platform.sanitize import sanitize
 

@@ -8,11 +8,10 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import health, roles
 from metalk8s_expand.platform.clock import Clock, Task, Wait, poll_problems
 from metalk8s_expand.platform.errors import DeployError
-from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE, PodObject, get_name
-from metalk8s_expand.platform.problems import Problem, to_problem
-from metalk8s_expand.runs.output.wait_notice import WaitNotice
+from metalk8s_expand.platform.messages import Command, Hint, Problem, to_problem
+from metalk8s_expand.runs.output.progress import WaitNotice
 
 CONTROLLER_MANAGER = "kube-controller-manager"
 # The kubelet waits up to five minutes before it restarts a crash-looping container.

@@ -13,8 +13,7 @@ from collections.abc import Sequence
 
 from metalk8s_expand.deployments.interface.traits import FailureRule
 from metalk8s_expand.platform import dnf_messages
-from metalk8s_expand.platform.hints import Command, Hint
-from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.messages import Command, Hint, Problem
 from metalk8s_expand.platform.salt import blackout, orchestration_result
 from metalk8s_expand.platform.salt.orchestration_result import Failure
 

@@ -13,10 +13,9 @@ from metalk8s_expand.deployments.interface.traits import Traits
 from metalk8s_expand.operations.expansion.host_watch import UNRESPONSIVE_MINION
 from metalk8s_expand.operations.learners import Learner
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.hints import Text
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.messages import Problem, Text, to_problem
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.output.wait_notice import WaitNotice, describe_problems
+from metalk8s_expand.runs.output.progress import WaitNotice, describe_problems
 
 log = logging.getLogger(__name__)
 

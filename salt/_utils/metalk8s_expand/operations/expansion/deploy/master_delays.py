@@ -18,14 +18,13 @@ from metalk8s_expand.operations.expansion.deploy import failure_hints
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.platform.clock import Task, Wait, poll_problems
 from metalk8s_expand.platform.errors import DeadlineError, UnreachableError
-from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.messages import Command, Hint, Problem, to_problem
 from metalk8s_expand.platform.salt import minions, orchestration_result
 from metalk8s_expand.runs import orphaned_jobs, slow_master
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.output.wait_notice import WaitNotice, describe_problems
+from metalk8s_expand.runs.output.progress import WaitNotice, describe_problems
 
 POLL_INTERVAL_S = 2.0
 NOT_READY_CODE = "service-not-ready"

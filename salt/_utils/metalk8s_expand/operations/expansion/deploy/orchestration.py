@@ -32,13 +32,19 @@ from metalk8s_expand.platform.errors import (
     LockedError,
     UnreachableError,
 )
-from metalk8s_expand.platform.hints import Command, Hint, join_hints
-from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
+from metalk8s_expand.platform.messages import (
+    Command,
+    Hint,
+    Problem,
+    join_hints,
+    label_with_node,
+    to_problem,
+)
 from metalk8s_expand.platform.salt import orchestration_result
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs.orphaned_jobs import JobWatch, kill_orchestration
 from metalk8s_expand.runs.output.events import StepState
-from metalk8s_expand.runs.output.wait_notice import WaitNotice
+from metalk8s_expand.runs.output.progress import WaitNotice
 from metalk8s_expand.runs.reports.report import StepResult
 
 log = logging.getLogger(__name__)

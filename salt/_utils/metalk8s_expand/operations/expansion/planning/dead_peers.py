@@ -8,10 +8,10 @@ from metalk8s_expand.cluster import calico
 from metalk8s_expand.cluster.nodes.pod_routes import BGP_STARTUP_WAIT_S, Peer, list_dead_bgp_peers
 from metalk8s_expand.deployments.health.pod_network import PodNetworkStatus
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan
-from metalk8s_expand.platform.console.names import format_names
+from metalk8s_expand.platform.console.formatting import format_names
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import NodeObject
-from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.messages import Problem
 from metalk8s_expand.runs.reports.current_notes import DEAD_PEERS_CODE
 
 

@@ -11,11 +11,11 @@ from metalk8s_expand.cluster.workloads.loss_rules import Departure, describe_los
 from metalk8s_expand.cluster.workloads.prediction import predict_losses
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.platform.clock import Clock
-from metalk8s_expand.platform.console.names import format_names
+from metalk8s_expand.platform.console.formatting import format_names
 from metalk8s_expand.platform.errors import ConflictError, ExpandError
-from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import NodeObject
+from metalk8s_expand.platform.messages import Command, Hint
 from metalk8s_expand.runs.options import RunOptions
 from metalk8s_expand.runs.plans import build_rejection
 from metalk8s_expand.runs.steps import StepName

@@ -14,9 +14,8 @@ from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.planning.repair_rules import KUBELET_KUBECONFIG
 from metalk8s_expand.operations.preflight.hosts import find_missing_files
 from metalk8s_expand.operations.registration.blockers import format_replacement
-from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_name
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.messages import Hint, Problem, build_command, to_problem
 from metalk8s_expand.runs.journal.record import JournalRecord
 
 # Skipping this preflight check also lets the plan accept the address of an existing Node.

@@ -11,8 +11,7 @@ from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.operations.expansion.planning.builder import add_prepare_step
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan
 from metalk8s_expand.operations.expansion.step_table import NEVER_DEPLOYED, PREPARE_STEP
-from metalk8s_expand.platform.hints import Hint, build_command
-from metalk8s_expand.platform.problems import Problem, label_with_node
+from metalk8s_expand.platform.messages import Hint, Problem, build_command, label_with_node
 from metalk8s_expand.platform.salt.minions import find_unreachable_minions
 from metalk8s_expand.runs.steps import PlannedStep, StepName
 

@@ -32,11 +32,19 @@ from metalk8s_expand.operations.preflight.cluster_checks import (
 )
 from metalk8s_expand.operations.preflight.hosts import find_missing_files
 from metalk8s_expand.platform.clock import Clock
-from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import ExpandError, UnreachableError
-from metalk8s_expand.platform.hints import Command, Hint, Text, build_command, join_hints
 from metalk8s_expand.platform.kubernetes.objects import NodeObject
-from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
+from metalk8s_expand.platform.messages import (
+    Command,
+    Hint,
+    Problem,
+    Text,
+    build_command,
+    join_hints,
+    label_with_node,
+    to_problem,
+)
 from metalk8s_expand.platform.salt import orchestration_result
 from metalk8s_expand.platform.salt.blackout import BLACKOUT_CODE, advise_on_blackout
 from metalk8s_expand.platform.salt.minions import Silence, find_unreachable_minions

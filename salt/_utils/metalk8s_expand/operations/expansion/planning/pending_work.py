@@ -14,11 +14,10 @@ from metalk8s_expand.deployments.interface.traits import CLEAN_UP_LEARNER, UNLIS
 from metalk8s_expand.operations import learners
 from metalk8s_expand.operations.expansion.deferred.work import find_deferred_work
 from metalk8s_expand.operations.expansion.planning.plan import Plan
-from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.kubernetes.objects import get_labels
-from metalk8s_expand.platform.problems import Problem, label_with_node
+from metalk8s_expand.platform.messages import Hint, Problem, build_command, label_with_node
 from metalk8s_expand.runs import unfinished_removals
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import JournalRecord

@@ -42,9 +42,17 @@ from metalk8s_expand.operations.registration.blockers import (
     SchedulingChange,
 )
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, SettingsError
-from metalk8s_expand.platform.hints import Command, Hint, Text, build_command, serialize_commands
 from metalk8s_expand.platform.kubernetes.objects import PodObject
-from metalk8s_expand.platform.problems import Problem, serialize_texts, to_problem
+from metalk8s_expand.platform.messages import (
+    Command,
+    Hint,
+    Problem,
+    Text,
+    build_command,
+    serialize_commands,
+    serialize_texts,
+    to_problem,
+)
 from metalk8s_expand.runs.options import DRAIN_TIMEOUT_S
 from metalk8s_expand.runs.plans import (
     ADDITION,

@@ -15,12 +15,11 @@ from metalk8s_expand.cluster.nodes.manifest import list_kept_annotations
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.cluster.workloads.loss_rules import Consent
-from metalk8s_expand.deployments.cluster_wide.optional_roles import find_role_blockers
 from metalk8s_expand.deployments.health import pod_network, pod_subnets, verification
 from metalk8s_expand.deployments.health.pod_network import ANY_CONDITION
-from metalk8s_expand.deployments.interface.installer import AdjustmentPlan
+from metalk8s_expand.deployments.interface.deployment import AdjustmentPlan
 from metalk8s_expand.deployments.interface.traits import Adjustments, Traits
-from metalk8s_expand.deployments.resolver import resolve_deployment
+from metalk8s_expand.deployments.resolver import find_role_blockers, resolve_deployment
 from metalk8s_expand.operations.expansion.installers import get_installer, group_by_installer
 from metalk8s_expand.operations.expansion.planning import dead_peers, drains, host_conflicts
 from metalk8s_expand.operations.expansion.planning.builder import build_plan
@@ -41,11 +40,10 @@ from metalk8s_expand.operations.registration.blockers import find_unlabeled_memb
 from metalk8s_expand.operations.registration.orphaned_pods import predict_remaining_pods
 from metalk8s_expand.operations.registration.ownership_store import load_records
 from metalk8s_expand.platform.clock import Clock
-from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import raise_if_error
-from metalk8s_expand.platform.hints import Hint, Text, build_command
 from metalk8s_expand.platform.kubernetes.objects import NodeObject
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.messages import Hint, Problem, Text, build_command, to_problem
 from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import JournalRecord, Redeployment

@@ -33,7 +33,7 @@ from metalk8s_expand.operations.preflight import hosts as preflight_hosts
 from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.problems import Problem, serialize_details, serialize_texts
+from metalk8s_expand.platform.messages import Problem, serialize_details, serialize_texts
 from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.reader import describe_removals, read_journal

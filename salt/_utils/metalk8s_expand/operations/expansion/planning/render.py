@@ -27,14 +27,7 @@ from metalk8s_expand.operations.expansion.planning.schema import (
     WaveData,
 )
 from metalk8s_expand.operations.preflight.render import render_preflight
-from metalk8s_expand.platform.console.error_text import render_error
-from metalk8s_expand.platform.console.formatting import format_count
-from metalk8s_expand.platform.console.grouping import (
-    format_group_label,
-    group_by_cause,
-    group_rows,
-    render_warnings,
-)
+from metalk8s_expand.platform.console.formatting import format_count, format_names
 from metalk8s_expand.platform.console.markers import (
     ADDED,
     CHANGED,
@@ -44,7 +37,13 @@ from metalk8s_expand.platform.console.markers import (
     UNCHANGED,
     WAITING,
 )
-from metalk8s_expand.platform.console.names import format_names
+from metalk8s_expand.platform.console.messages import (
+    format_group_label,
+    group_by_cause,
+    group_rows,
+    render_error,
+    render_warnings,
+)
 from metalk8s_expand.platform.console.text import (
     MAX_CELL_LENGTH,
     Block,
@@ -56,8 +55,7 @@ from metalk8s_expand.platform.console.text import (
     strip_styles,
 )
 from metalk8s_expand.platform.errors import PreflightError
-from metalk8s_expand.platform.hints import Command, load_hint
-from metalk8s_expand.platform.problems import load_problems
+from metalk8s_expand.platform.messages import Command, load_hint, load_problems
 from metalk8s_expand.runs.reports.render import render_losses
 from metalk8s_expand.runs.steps import StepName
 

@@ -12,8 +12,8 @@ from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_deployment, is_c
 from metalk8s_expand.cluster.nodes.health import find_member
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.traits import Traits
-from metalk8s_expand.platform.hints import Command, Hint, Text, build_command
 from metalk8s_expand.platform.kubernetes.objects import NodeObject
+from metalk8s_expand.platform.messages import Command, Hint, Text, build_command
 from metalk8s_expand.runs.journal.record import REMOVAL_STARTED
 
 # Every deployment writes these files.

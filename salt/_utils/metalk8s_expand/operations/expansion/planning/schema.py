@@ -15,7 +15,7 @@ from metalk8s_expand.cluster.workloads.loss_rules import LossData
 from metalk8s_expand.deployments.interface.traits import AdjustmentsData
 from metalk8s_expand.operations.preflight.findings import PreflightData
 from metalk8s_expand.platform.errors import ErrorData
-from metalk8s_expand.platform.problems import ProblemData
+from metalk8s_expand.platform.messages import ProblemData
 from metalk8s_expand.runs.steps import PlannedStepData
 
 CONTROL_PLANE_WAVE = "control plane"

@@ -17,9 +17,8 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan
 from metalk8s_expand.platform.errors import QuorumError
-from metalk8s_expand.platform.hints import Hint, Text
 from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE
-from metalk8s_expand.platform.problems import Problem, label_with_node
+from metalk8s_expand.platform.messages import Hint, Problem, Text, label_with_node
 from metalk8s_expand.runs.journal.reader import read_journal
 
 INITIAL_CLUSTER_FLAG = "--initial-cluster="

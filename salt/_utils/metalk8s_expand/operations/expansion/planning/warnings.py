@@ -12,8 +12,7 @@ from metalk8s_expand.cluster.nodes.cordon import describe_external_cordon, is_co
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.deployments.health.verification import find_undeclared_without_member
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan, adds_etcd_member
-from metalk8s_expand.platform.hints import Command, Hint
-from metalk8s_expand.platform.problems import Problem, label_with_node
+from metalk8s_expand.platform.messages import Command, Hint, Problem, label_with_node
 from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.platform.salt.master import find_ignored_options
 from metalk8s_expand.runs.reports import current_notes

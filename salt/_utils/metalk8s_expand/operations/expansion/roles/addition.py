@@ -10,8 +10,8 @@ from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.platform.errors import ConflictError
-from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_uid
+from metalk8s_expand.platform.messages import Hint
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.record import RoleAddition
 

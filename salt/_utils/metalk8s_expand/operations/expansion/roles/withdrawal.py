@@ -26,8 +26,8 @@ from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.registration.blockers import SchedulingChange
 from metalk8s_expand.platform.clock import Task, Wait, retry
 from metalk8s_expand.platform.errors import QuorumError, UnreachableError
-from metalk8s_expand.platform.hints import Hint, Text, join_hints
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels
+from metalk8s_expand.platform.messages import Hint, Text, join_hints
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.record import RoleAddition
 

@@ -20,13 +20,13 @@ from metalk8s_expand.operations.expansion.scheduling.scheduler import (
 )
 from metalk8s_expand.operations.expansion.verify.node_verification import POD_NETWORK_TIMEOUT_S
 from metalk8s_expand.platform.clock import Pending, Wait, retry_until
-from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import DeadlineError, DeployError, ExpandError, StoppedError
-from metalk8s_expand.platform.problems import to_problem
+from metalk8s_expand.platform.messages import to_problem
 from metalk8s_expand.platform.salt.orchestration_result import truncate_failures
 from metalk8s_expand.platform.sanitize import sanitize
-from metalk8s_expand.runs.output.wait_notice import MAX_PROBLEM_LENGTH
-from metalk8s_expand.runs.reports.phases import PhaseName
+from metalk8s_expand.runs.output.progress import MAX_PROBLEM_LENGTH
+from metalk8s_expand.runs.reports.report import PhaseName
 
 log = logging.getLogger(__name__)
 

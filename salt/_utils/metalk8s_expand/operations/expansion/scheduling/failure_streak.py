@@ -10,7 +10,7 @@ import re
 
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.clock import NEXT_TURN, Task
-from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import ExpandError, StoppedError
 from metalk8s_expand.runs.locking.rules import LockLostError
 from metalk8s_expand.runs.steps import StepName

@@ -12,7 +12,7 @@ import logging
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.platform.clock import NEXT_TURN, Task
-from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import DeployError, ExpandError
 
 log = logging.getLogger(__name__)

@@ -20,7 +20,7 @@ from metalk8s_expand.operations.expansion.step_table import HEALTH_STEP, PREPARE
 from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.clock import NEXT_TURN, Task
 from metalk8s_expand.platform.errors import INTERNAL_HINT, ExpandError, StoppedError
-from metalk8s_expand.platform.hints import Hint
+from metalk8s_expand.platform.messages import Hint
 from metalk8s_expand.runs.context import describe_failure
 from metalk8s_expand.runs.scheduler import Scheduler
 from metalk8s_expand.runs.steps import Step, StepName

@@ -26,13 +26,12 @@ from metalk8s_expand.platform.errors import (
     ExpandError,
     raise_if_error,
 )
-from metalk8s_expand.platform.hints import Hint, join_hints
 from metalk8s_expand.platform.kubernetes.objects import NodeObject
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.messages import Hint, Problem, join_hints, to_problem
 from metalk8s_expand.platform.salt.blackout import BLACKOUT_CODE, advise_on_blackout
 from metalk8s_expand.platform.salt.minions import Silence, find_unreachable_minions
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.output.wait_notice import WaitNotice
+from metalk8s_expand.runs.output.progress import WaitNotice
 from metalk8s_expand.runs.reports.report import StepResult
 from metalk8s_expand.runs.steps import StepName
 

@@ -24,11 +24,17 @@ from metalk8s_expand.platform.clock import (
     poll_problems,
 )
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
-from metalk8s_expand.platform.hints import Command, Hint, Text
-from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
+from metalk8s_expand.platform.messages import (
+    Command,
+    Hint,
+    Problem,
+    Text,
+    label_with_node,
+    to_problem,
+)
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.platform.sanitize import sanitize
-from metalk8s_expand.runs.output.wait_notice import WaitNotice, describe_problems
+from metalk8s_expand.runs.output.progress import WaitNotice, describe_problems
 from metalk8s_expand.runs.steps import StepName
 
 # The kubelet waits up to five minutes before it restarts a crash-looping Pod.

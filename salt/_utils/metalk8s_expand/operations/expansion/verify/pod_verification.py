@@ -30,12 +30,11 @@ from metalk8s_expand.operations.expansion.rollback import describe_final_state
 from metalk8s_expand.operations.expansion.verify import network_pods
 from metalk8s_expand.operations.pod_test.runner import NodeTest, is_node_at_fault
 from metalk8s_expand.platform.clock import Clock, Task, Wait, retry, run_task
-from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import DeployError
-from metalk8s_expand.platform.hints import Command, Hint, join_hints
 from metalk8s_expand.platform.kubernetes.objects import get_name
-from metalk8s_expand.platform.problems import Problem, to_problem
-from metalk8s_expand.runs.output.wait_notice import WaitNotice
+from metalk8s_expand.platform.messages import Command, Hint, Problem, join_hints, to_problem
+from metalk8s_expand.runs.output.progress import WaitNotice
 from metalk8s_expand.runs.steps import StepName
 
 # A test that had a longer head start may have failed only because the network was not up yet.

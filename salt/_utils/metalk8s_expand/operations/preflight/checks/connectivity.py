@@ -23,7 +23,7 @@ from metalk8s_expand.operations.preflight.checks.context import (
     check,
     require_fact,
 )
-from metalk8s_expand.platform.hints import Command, Hint, build_command
+from metalk8s_expand.platform.messages import Command, Hint, build_command
 from metalk8s_expand.platform.parsing.addresses import format_url, join_host_port
 
 ETCD_PORTS = (CLIENT_PORT, PEER_PORT)

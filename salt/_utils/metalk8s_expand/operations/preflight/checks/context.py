@@ -26,7 +26,7 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide.known_profiles import DEFAULT_PROFILE
 from metalk8s_expand.deployments.interface.host_profile import HostProfile
 from metalk8s_expand.platform.enums import StrEnum
-from metalk8s_expand.platform.hints import Command, Hint, Text
+from metalk8s_expand.platform.messages import Command, Hint, Text
 from metalk8s_expand.platform.parsing.schema import derive_schema
 
 T = TypeVar("T")

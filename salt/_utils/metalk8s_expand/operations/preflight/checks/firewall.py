@@ -31,8 +31,8 @@ from metalk8s_expand.operations.preflight.checks.packet_filter import (
     parse_protocol,
     trace,
 )
-from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.objects import API_PORT, KUBELET_PORT
+from metalk8s_expand.platform.messages import Command, Hint
 
 DNS_PORT = 53
 ANY_PORT = (1, 65_535)

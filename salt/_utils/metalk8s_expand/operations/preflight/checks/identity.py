@@ -26,7 +26,7 @@ from metalk8s_expand.operations.preflight.checks.context import (
     require_fact,
     suggest_as_root,
 )
-from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.messages import Command, Hint
 from metalk8s_expand.platform.parsing.addresses import parse_address
 
 Identifiers = list[tuple[IdentifierKind, str | None]]

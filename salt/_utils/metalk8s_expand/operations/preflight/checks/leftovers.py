@@ -19,7 +19,7 @@ from metalk8s_expand.operations.preflight.checks.context import (
     require_fact,
     suggest_as_root,
 )
-from metalk8s_expand.platform.hints import Command, Hint, build_command
+from metalk8s_expand.platform.messages import Command, Hint, build_command
 from metalk8s_expand.platform.salt import saltenv
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 

@@ -21,7 +21,7 @@ from metalk8s_expand.operations.preflight.checks.context import (
     check,
     require_fact,
 )
-from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.messages import Command, Hint
 from metalk8s_expand.platform.parsing.addresses import (
     find_family_problem,
     is_in_network,

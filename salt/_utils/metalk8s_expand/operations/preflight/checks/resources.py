@@ -19,8 +19,8 @@ from metalk8s_expand.operations.preflight.checks.context import (
     check,
     require_fact,
 )
-from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes import objects
+from metalk8s_expand.platform.messages import Command, Hint
 from metalk8s_expand.platform.parsing.schema import as_mapping
 
 CONTAINERD = "/var/lib/containerd"

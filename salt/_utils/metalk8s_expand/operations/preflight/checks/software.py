@@ -30,7 +30,7 @@ from metalk8s_expand.operations.preflight.checks.context import (
     suggest_as_root,
 )
 from metalk8s_expand.platform import dnf_messages
-from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.messages import Command, Hint
 
 # Every node runs the API proxy, even if the saltenv lists its port only for masters.
 API_PROXY_PORT = 7443

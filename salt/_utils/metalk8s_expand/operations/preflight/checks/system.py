@@ -21,7 +21,7 @@ from metalk8s_expand.operations.preflight.checks.context import (
     require_fact,
     suggest_as_root,
 )
-from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.messages import Command, Hint
 
 # Maps Kubernetes architecture names to the kernel's names.
 KERNEL_ARCHITECTURES = {"amd64": "x86_64", "arm64": "aarch64"}

@@ -17,8 +17,8 @@ from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.kubernetes import client
 from metalk8s_expand.platform.kubernetes.objects import PodObject, get_uid
 from metalk8s_expand.runs.drain import POLL_INTERVAL_S
-from metalk8s_expand.runs.output.step_messages import NOTHING_TO_DO
-from metalk8s_expand.runs.output.wait_notice import WaitNotice
+from metalk8s_expand.runs.output.lines import NOTHING_TO_DO
+from metalk8s_expand.runs.output.progress import WaitNotice
 from metalk8s_expand.runs.steps import StepName
 
 # If their eviction fails, the Pods wait for garbage collection, which runs every 20 seconds.

@@ -18,9 +18,8 @@ from metalk8s_expand.operations.removal.planning.order import list_opening_steps
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
 from metalk8s_expand.operations.removal.request import RemovalRequest
 from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
-from metalk8s_expand.platform.console.names import format_first_names
-from metalk8s_expand.platform.hints import Hint, join_hints
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.console.formatting import format_first_names
+from metalk8s_expand.platform.messages import Hint, Problem, join_hints, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.reports import current_notes
 from metalk8s_expand.runs.steps import select_steps

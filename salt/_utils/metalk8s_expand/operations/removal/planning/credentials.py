@@ -7,9 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from metalk8s_expand.cluster.certificates import signing_policies
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.deployments.interface.departure import HostFiles
-from metalk8s_expand.platform.console.names import format_names
-from metalk8s_expand.platform.hints import Hint, Text, build_command
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.console.formatting import format_names
+from metalk8s_expand.platform.messages import Hint, Problem, Text, build_command, to_problem
 
 # What someone who obtains a certificate can do with it, by certificate name. Only privileges that
 # go beyond identifying as this node are listed.

@@ -9,8 +9,8 @@ from metalk8s_expand.cluster.hosts.verdict import NODE_PORTS, HostReport, Identi
 from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
-from metalk8s_expand.platform.console.names import format_first_names
-from metalk8s_expand.platform.hints import Command, Hint, Text, build_command, join_hints
+from metalk8s_expand.platform.console.formatting import format_first_names
+from metalk8s_expand.platform.messages import Command, Hint, Text, build_command, join_hints
 from metalk8s_expand.platform.parsing.addresses import join_host_port
 from metalk8s_expand.platform.sanitize import sanitize
 

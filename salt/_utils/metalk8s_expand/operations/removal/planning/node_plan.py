@@ -11,8 +11,12 @@ from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod
 from metalk8s_expand.cluster.workloads.loss_rules import Loss
 from metalk8s_expand.operations.removal.planning.blockers import Blocker, build_loss_blockers
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
-from metalk8s_expand.platform.hints import serialize_commands
-from metalk8s_expand.platform.problems import Problem, serialize_details, serialize_texts
+from metalk8s_expand.platform.messages import (
+    Problem,
+    serialize_commands,
+    serialize_details,
+    serialize_texts,
+)
 from metalk8s_expand.runs.steps import PlannedStep
 
 

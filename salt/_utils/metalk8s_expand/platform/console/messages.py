@@ -1,26 +1,36 @@
-"""Group messages that differ only in the node they are about.
+"""Render errors and messages.
 
-When hundreds of nodes fail for the same reason, the operator should read that reason once.
+When hundreds of nodes fail for the same reason, the operator reads it once.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Hashable, Iterable
-from typing import TypeVar
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
+from dataclasses import replace
+from typing import Any, NamedTuple, TypeVar
 
-from metalk8s_expand.platform.console.names import format_names
+from metalk8s_expand.platform.console.formatting import format_names
 from metalk8s_expand.platform.console.text import (
     MAX_CELL_LENGTH,
     WARNING,
     Block,
+    Paragraph,
     Segment,
     build_list_block,
     build_paragraph,
     build_text_block,
 )
-from metalk8s_expand.platform.hints import Hint, Message
-from metalk8s_expand.platform.problems import MessageList, Problem, to_problem
+from metalk8s_expand.platform.errors import ExpandError
+from metalk8s_expand.platform.messages import (
+    Hint,
+    Message,
+    MessageList,
+    Problem,
+    load_hint,
+    load_problems,
+    to_problem,
+)
 
 T = TypeVar("T")
 
@@ -32,6 +42,11 @@ MAX_LABEL_LENGTH = 200
 # Decimal and hexadecimal numbers. Addresses and IDs vary between nodes that share a cause.
 _NUMBER = re.compile(r"(?<![a-f])[a-f]*[0-9][0-9a-f]*")
 _NAME_PLACEHOLDER = "\0"
+
+
+# Group messages that differ only in the node they are about.
+#
+# When hundreds of nodes fail for the same reason, the operator should read that reason once.
 
 
 def format_group_label(names: Collection[str], longest: int, noun: str = " nodes") -> str:
@@ -147,3 +162,68 @@ def _normalize_message(name: str, message: str) -> str:
     whole_name = rf"(?<![a-z0-9-]){re.escape(name)}(?![a-z0-9-])"
     message = re.sub(whole_name, _NAME_PLACEHOLDER, message)
     return "node " + _NUMBER.sub("#", message)
+
+
+class LoadedError(NamedTuple):
+    """The fields of an ``ExpandError``. Their texts were sanitized before they were stored."""
+
+    headline: Hint
+    node: str | None
+    problems: list[Problem]
+    hint: Hint
+    job: str | None
+    log: Hint
+    retcode: int | None
+
+
+def load_error(data: Mapping[str, Any]) -> LoadedError:
+    commands = data.get("commands")
+    return LoadedError(
+        load_hint(data.get("message") or data.get("text"), commands),
+        data.get("node"),
+        list_problems(data),
+        load_hint(data.get("hint"), commands),
+        data.get("job"),
+        load_hint(data.get("log"), commands),
+        data.get("retcode"),
+    )
+
+
+def list_problems(data: Mapping[str, Any]) -> list[Problem]:
+    """Load the problems of an error, each of which is a string or an invalid field."""
+    lines = []
+    for each in data.get("problems") or ():
+        if isinstance(each, Mapping):
+            hint = f"; {each['remedy']}" if each.get("remedy") else ""
+            lines.append(f"{each['path']}: {each['message']} (found {each.get('value')!r}){hint}")
+        else:
+            lines.append(str(each))
+    return load_problems(lines, data.get("problem_details"))
+
+
+def render_error(
+    error: ExpandError | LoadedError | Mapping[str, Any], title: str = "Error"
+) -> list[Block]:
+    if isinstance(error, Mapping):
+        error = load_error(error)
+    node = f"node {error.node}: " if error.node else ""
+    blocks = [build_text_block(Segment(f"{title}: ", "bad"), node, error.headline)]
+    if error.problems:
+        problems = build_list_block(None, group_messages(error.problems), "problems")
+        blocks.append(replace(problems, joined=True))
+    if next_steps := render_next_steps(error):
+        blocks.append(Block(entries=(next_steps,), joined=True))
+    return blocks
+
+
+def render_next_steps(
+    error: ExpandError | LoadedError | Mapping[str, Any], indent: int = 2
+) -> tuple[Paragraph, ...]:
+    if isinstance(error, Mapping):
+        error = load_error(error)
+    lines = (("do next:", error.hint), ("job:", error.job), ("log:", error.log))
+    return tuple(
+        build_paragraph(Segment(label, "title"), " ", text, indent=indent)
+        for label, text in lines
+        if text
+    )

@@ -1,19 +1,62 @@
-"""Choose the progress lines that announce the start and the end of a step.
+"""The progress lines of a run, which the journal also stores.
 
-Only a step that takes a while announces its start, and only one that the operator would want to
-know about announces its end. The debug log and the report list every step.
+Only notable steps announce their start or end.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 
 from metalk8s_expand.platform.console.formatting import format_duration
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.errors import ExpandError, StoppedError
-from metalk8s_expand.platform.hints import Text, join_hints
+from metalk8s_expand.platform.messages import Text, join_hints
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.steps import StepName
+
+# Takes the place of the node name in a line about the cluster as a whole.
+CLUSTER = "cluster"
+
+
+# The lines of progress output that are printed while nodes are added or removed.
+#
+# They are also stored in the journal, so that other processes can follow the run.
+
+
+@dataclass(frozen=True)
+class NodeUpdate:
+    """The node and message of a progress line, which the live terminal display shows separately."""
+
+    node: str
+    # The text to show next to the node's current step. Empty when a step starts or ends.
+    detail: str = ""
+
+
+@dataclass(frozen=True)
+class LogLine:
+    # The line as it is printed when there is no live display. Empty if only that display shows it.
+    text: str
+    # None if the line is not about a single node.
+    update: NodeUpdate | None = None
+
+
+def format_line(elapsed_s: float, node: str, step: str, message: str, name_width: int) -> str:
+    """Format a progress line, such as ``[01:05] cp-1     etcd: added as a learner``."""
+    label = "" if step in ("", CLUSTER) else f"{step}: "
+    return f"[{format_timer(elapsed_s)}] {node or CLUSTER:<{name_width}}  {label}{message}"
+
+
+def format_timer(seconds: float) -> str:
+    """Format a duration as minutes and seconds, such as ``01:05``."""
+    minutes, whole_seconds = divmod(max(0, round(seconds)), 60)
+    return f"{minutes:02d}:{whole_seconds:02d}"
+
+
+# Choose the progress lines that announce the start and the end of a step.
+#
+# Only a step that takes a while announces its start, and only one that the operator would want to
+# know about announces its end. The debug log and the report list every step.
 
 
 class FixedResult(StrEnum):
