@@ -17,8 +17,8 @@ from docs.generator.tables import (
     render_profiles,
     render_versions,
 )
-from metalk8s_expand.operations.expansion.step_table import EXPANSION_STEPS
-from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
+from metalk8s_expand.operations.expansion.steps import EXPANSION_STEPS
+from metalk8s_expand.operations.removal.steps import REMOVAL_STEPS
 from metalk8s_expand.platform.remote import reset_host
 from metalk8s_expand.runs.output import events
 from metalk8s_expand.runs.output.events import StepState

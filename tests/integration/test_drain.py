@@ -15,8 +15,8 @@ from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned, is_cordoned_by_us
 from metalk8s_expand.cluster.workloads import eviction
 from metalk8s_expand.deployments.metalk8s import dependents
-from metalk8s_expand.operations.removal.drain import api as drain_api
-from metalk8s_expand.operations.removal.drain.api import PERSISTENT_VOLUMES
+from metalk8s_expand.operations.removal import kube_requests as drain_api
+from metalk8s_expand.operations.removal.kube_requests import PERSISTENT_VOLUMES
 from metalk8s_expand.platform.errors import ConflictError
 from metalk8s_expand.platform.kubernetes.client import Kube, LeaseClient
 from tests import manifests

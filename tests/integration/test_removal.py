@@ -24,9 +24,8 @@ from metalk8s_expand.commands.remove_node import RemoveNode
 from metalk8s_expand.operations.registration import node_registration, ownership_record
 from metalk8s_expand.operations.registration.ownership_store import has_record
 from metalk8s_expand.operations.removal import etcd_steps, host_reset
-from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.operations.removal.planning import discovery
-from metalk8s_expand.operations.removal.request import RemovalRequest
+from metalk8s_expand.operations.removal.request import RemovalOptions, RemovalRequest
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import ConflictError, QuorumError
 from metalk8s_expand.platform.kubernetes.client import Kube

@@ -29,7 +29,7 @@ from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection
 from metalk8s_expand.deployments.metalk8s.adjustments.inspection import Inspection
 from metalk8s_expand.operations.preflight import findings, peer_ports, trials
-from metalk8s_expand.operations.removal import sharing
+from metalk8s_expand.operations.removal import operation
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.platform import tcp
 from metalk8s_expand.platform.salt import capacity, file_server, running_jobs, sls_renderer
@@ -160,7 +160,7 @@ def _list_shortcuts():
 def _list_thread_replacements():
     yield futures.ThreadPoolExecutor, "submit", _run_at_once
     yield lock.Lock, "renewing", _renew_on_ticks
-    for module in (sharing, peer_ports):
+    for module in (operation, peer_ports):
         yield module, "threading", SimpleNamespace(Thread=_InlineThread)
 
 

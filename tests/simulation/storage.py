@@ -1,6 +1,6 @@
 """Attached volumes, and the controllers that act on the taint ``out-of-service``."""
 
-from metalk8s_expand.operations.removal.drain.api import ATTACHMENTS
+from metalk8s_expand.operations.removal.kube_requests import ATTACHMENTS
 
 OUT_OF_SERVICE = "node.kubernetes.io/out-of-service"
 DETACH_S = 2

@@ -13,13 +13,14 @@ from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.exclusive_run import RunScope
 from metalk8s_expand.commands.lifecycle import Preview, perform
 from metalk8s_expand.operations.expansion import workflow
-from metalk8s_expand.operations.expansion.options import ExpandOptions, build_expand_command
 from metalk8s_expand.operations.expansion.planning.plan import Plan, SelectPlan
 from metalk8s_expand.operations.expansion.planning.preview import preview_expansion
 from metalk8s_expand.operations.expansion.planning.render import render_confirmation, render_plan
 from metalk8s_expand.operations.expansion.request import (
+    ExpandOptions,
     ExpandRequest,
     PlanOptions,
+    build_expand_command,
     build_single_node_request,
 )
 from metalk8s_expand.operations.learners import InheritedLearners

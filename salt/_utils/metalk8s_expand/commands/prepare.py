@@ -13,13 +13,12 @@ from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.exclusive_run import RunScope
 from metalk8s_expand.commands.expand import Expand
 from metalk8s_expand.commands.lifecycle import Preview, perform
-from metalk8s_expand.operations.expansion.options import ExpandOptions
+from metalk8s_expand.operations.expansion.planning.plan import PreviewData
 from metalk8s_expand.operations.expansion.planning.preview import serialize_preview
-from metalk8s_expand.operations.expansion.planning.schema import PreviewData
-from metalk8s_expand.operations.expansion.request import ExpandRequest
+from metalk8s_expand.operations.expansion.request import ExpandOptions, ExpandRequest
 from metalk8s_expand.operations.preflight import hosts as preflight_hosts
 from metalk8s_expand.operations.preparation import planner, workflow
-from metalk8s_expand.operations.preparation.render import render_plan
+from metalk8s_expand.operations.preparation.planner import render_plan
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.kubernetes.objects import get_name
 from metalk8s_expand.platform.messages import Command, build_command

@@ -7,9 +7,8 @@ from collections.abc import Sequence
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.expand import Expand
 from metalk8s_expand.commands.lifecycle import run_and_report
-from metalk8s_expand.operations.expansion.options import ExpandOptions
 from metalk8s_expand.operations.expansion.planning.plan import SelectPlan
-from metalk8s_expand.operations.expansion.request import ExpandRequest
+from metalk8s_expand.operations.expansion.request import ExpandOptions, ExpandRequest
 from metalk8s_expand.operations.queue.store import submit_request
 from metalk8s_expand.operations.queue.worker import QueueWorker, render_requests
 

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from typing import Any, cast
 
 from metalk8s_expand.commands.boundary import FailedStateResult, StateResult
+from metalk8s_expand.operations.expansion.planning.plan import PreviewData
 from metalk8s_expand.operations.expansion.planning.render import render_plan
-from metalk8s_expand.operations.expansion.planning.schema import PreviewData
-from metalk8s_expand.operations.expansion.step_table import EXPANSION_STEPS
+from metalk8s_expand.operations.expansion.steps import EXPANSION_STEPS
 from metalk8s_expand.platform.console.text import render_text
 from metalk8s_expand.platform.messages import build_command
 from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH

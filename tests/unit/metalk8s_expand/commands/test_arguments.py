@@ -10,13 +10,14 @@ import pytest
 
 from metalk8s_expand.cluster.config import arguments, settings
 from metalk8s_expand.commands.boundary import OMITTED
-from metalk8s_expand.operations.expansion.options import ExpandOptions, build_expand_command
 from metalk8s_expand.operations.expansion.request import (
+    ExpandOptions,
     ExpandRequest,
     PlanOptions,
+    build_expand_command,
     build_single_node_request,
 )
-from metalk8s_expand.operations.removal.options import RemovalOptions
+from metalk8s_expand.operations.removal.request import RemovalOptions
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.runs.options import parse_options
 from tests.fakes.runner import load_runner

@@ -17,11 +17,11 @@ from metalk8s_expand.deployments.interface.traits import (
     VERIFY_DAEMON_SETS,
 )
 from metalk8s_expand.operations import learners
-from metalk8s_expand.operations.expansion.deferred.work import find_deferred_work
+from metalk8s_expand.operations.expansion.deferred import find_deferred_work
 from metalk8s_expand.operations.expansion.installers import group_by_installer
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.plan import Plan
-from metalk8s_expand.operations.expansion.scheduling.scheduler import skip_if_stopped
+from metalk8s_expand.operations.expansion.scheduling import skip_if_stopped
 from metalk8s_expand.operations.expansion.verify.final_checks import (
     fail_lost_nodes,
     wait_for_recovery,

@@ -13,10 +13,10 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.workloads import drain_rules
 from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.deployments.health import pod_subnets
-from metalk8s_expand.operations.expansion.deferred.work import DeferredWorkRunner
+from metalk8s_expand.operations.expansion.deferred import DeferredWorkRunner
 from metalk8s_expand.operations.expansion.host_watch import HostWatch
-from metalk8s_expand.operations.expansion.options import ExpandOptions
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
+from metalk8s_expand.operations.expansion.request import ExpandOptions
 from metalk8s_expand.operations.learners import Learner
 from metalk8s_expand.operations.pod_test.runner import PodTest, PodTestImages
 from metalk8s_expand.operations.preflight.checks.context import HostFacts

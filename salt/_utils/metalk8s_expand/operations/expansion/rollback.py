@@ -35,7 +35,7 @@ from metalk8s_expand.operations.expansion import cordons
 from metalk8s_expand.operations.expansion.host_watch import HOST_DOWN_CODE
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.repair_rules import KUBELET_KUBECONFIG
-from metalk8s_expand.operations.expansion.roles.withdrawal import withdraw_roles
+from metalk8s_expand.operations.expansion.roles import withdraw_roles
 from metalk8s_expand.operations.preflight.hosts import find_missing_files
 from metalk8s_expand.operations.registration.ownership_store import delete_record
 from metalk8s_expand.platform.clock import Task

@@ -1,47 +1,97 @@
-"""The functions that carry out the steps of an expansion.
+"""The steps that the ``expand`` command can run to add or repair a node, in order.
 
-``step_table.py`` lists the steps in order. All steps share one ``Expansion``, which holds the
-results so far.
+In each entry, ``purpose`` says what is true after the step, ``reason`` returns why a node needs it
+or None if it is skipped, and ``run`` does the work. The first two steps have no ``run``, because
+all hosts are checked together beforehand.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 
 from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.hosts import abandoned_hosts, minion_key, prepared_hosts, roster
+from metalk8s_expand.cluster.nodes import health
+from metalk8s_expand.cluster.nodes.cordon import (
+    awaits_pod_test,
+    has_claimed_cordon,
+    is_cordoned_by_us,
+)
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import read_snapshot
+from metalk8s_expand.cluster.workloads.loss_rules import Departure
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import unmark_stale
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.traits import EtcdJoin
-from metalk8s_expand.operations.expansion import cordons
-from metalk8s_expand.operations.expansion.deploy import master_delays
-from metalk8s_expand.operations.expansion.deploy.orchestration import run_orchestration
+from metalk8s_expand.operations.expansion import cordons, deploy
+from metalk8s_expand.operations.expansion.deploy import run_orchestration
+from metalk8s_expand.operations.expansion.diagnosis import NodeDiagnosis, RoleChange
 from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.operation import (
     RETRY_HINT,
     Expansion,
     ensure_not_terminating,
 )
-from metalk8s_expand.operations.expansion.planning import voter_restarts
-from metalk8s_expand.operations.expansion.roles.addition import label_node
+from metalk8s_expand.operations.expansion.planning import refusals
+from metalk8s_expand.operations.expansion.roles import label_node, revert_roles
 from metalk8s_expand.operations.expansion.verify import pod_verification
+from metalk8s_expand.operations.expansion.verify.node_verification import verify_node
 from metalk8s_expand.operations.learners import Learner
 from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.registration import node_registration
+from metalk8s_expand.operations.registration.blockers import describe_displaced
 from metalk8s_expand.operations.registration.orphaned_pods import wait_for_orphaned_pods
-from metalk8s_expand.platform.clock import Task, Wait, poll_problems
+from metalk8s_expand.platform.clock import Task, Wait, poll_problems, retry
 from metalk8s_expand.platform.errors import QuorumError
-from metalk8s_expand.platform.messages import Hint, Problem
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject
+from metalk8s_expand.platform.messages import Hint, Problem, Text
 from metalk8s_expand.platform.salt.blackout import BLACKOUT_CODE
 from metalk8s_expand.platform.salt.no_op_states import OVERRIDES_KEY
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, PREPARATION
+from metalk8s_expand.runs.drain import Drain
 from metalk8s_expand.runs.output.progress import WaitNotice
-from metalk8s_expand.runs.steps import StepName
+from metalk8s_expand.runs.steps import Step, StepName
 
 # How long to wait for the control plane to become healthy.
 HEALTH_TIMEOUT_S = 120.0
+
+NEVER_DEPLOYED = "it was never deployed"
+AWAITS_RECOVERY = "it is deployed but unhealthy, so expand only waits for it to recover"
+
+
+def drain_node(expansion: Expansion, node: NodeSpec) -> Task[str]:
+    run = expansion.run
+    update = expansion.plans[node.name].update
+    assert update is not None, "only an existing Node is drained"
+    ensure_not_terminating(expansion, node, "drain")
+    yield from cordons.hold(expansion, node.name)
+    consent = expansion.plan.consent
+    if expansion.options.plan:
+        # The drain of another node may have sent an approved workload here.
+        losses = expansion.plan.accepted_losses
+        consent = consent.limit_to(replace(loss, node=node.name) for loss in losses)
+    drain = Drain(
+        run,
+        Departure(update.before, ()),
+        consent,
+        expansion.plan.drain_timeout_s,
+        Hint("declare its previous labels and taints, and run ", run.build_command(plan=None)),
+        lambda: expansion.future_nodes,
+        update.displaces,
+    )
+    summary = yield from drain.evict()
+    yield from drain.wait_for_recovery()
+    wait = Wait("the API to respond", cordons.WRITE_TIMEOUT_S, hint=RETRY_HINT)
+    yield from retry(wait, partial(drain.save, is_finished=True), run.clock)
+    return summary
+
+
+# The functions that carry out the steps of an expansion.
+#
+# ``step_table.py`` lists the steps in order. All steps share one ``Expansion``, which holds the
+# results so far.
 
 
 def wait_for_control_plane(expansion: Expansion, node: NodeSpec) -> Task[None]:
@@ -60,9 +110,7 @@ def wait_for_control_plane(expansion: Expansion, node: NodeSpec) -> Task[None]:
         problems = cluster_checks.find_health_problems(
             cluster, snapshot, expansion.settings, [node]
         )
-        return problems or voter_restarts.find_problems(
-            cluster, snapshot.members or (), [node_plan]
-        )
+        return problems or refusals.find_problems(cluster, snapshot.members or (), [node_plan])
 
     wait = Wait(
         "the control plane to be healthy",
@@ -140,7 +188,7 @@ def _prepare_ahead(expansion: Expansion, node: NodeSpec) -> Task[None]:
     states = expansion.plans[node.name].adjustments.preparation
     assert states is not None, "the step is only planned if the deployment supports it"
     traits = expansion.plans[node.name].traits
-    yield from master_delays.wait_for_services(run, node, StepName.PREPARE, traits)
+    yield from deploy.wait_for_services(run, node, StepName.PREPARE, traits)
     # A host that has the cluster's secrets never counts as prepared.
     is_new = not expansion.nodes[node.name].is_former_node
     if is_new:
@@ -179,9 +227,7 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     adjustments = node_plan.adjustments
     no_ops = node_plan.no_ops
     is_prepared = expansion.is_prepared(node.name)
-    yield from master_delays.wait_for_services(
-        expansion.run, node, StepName.DEPLOY, node_plan.traits
-    )
+    yield from deploy.wait_for_services(expansion.run, node, StepName.DEPLOY, node_plan.traits)
     yield from expansion.hosts.ensure_only_host(node, StepName.DEPLOY, is_prepared)
     expansion.run.ensure_alone()
     _set_up_salt_ssh(expansion, node)
@@ -289,3 +335,169 @@ def _set_up_etcd_member(expansion: Expansion, node: NodeSpec, etcd_join: EtcdJoi
 def uncordon_node(expansion: Expansion, node: NodeSpec) -> None:
     """Allow Pods to be scheduled on the node, if it was this tool that cordoned it."""
     node_registration.uncordon(expansion.run.cluster.kube, node.name, declared=node)
+
+
+@dataclass(frozen=True)
+class DeclaredNode:
+    """The observed state of a node that the pillar lists, from which its steps are selected."""
+
+    # The Node in the API, or None if it is not registered.
+    node_obj: NodeObject | None
+    # The number of fields in which the Node differs from its declaration.
+    change_count: int
+    # None if the node was not examined. A deployed node then counts as unhealthy.
+    condition: NodeDiagnosis | None
+    # The Pods that those differences would stop, or None if it needs no drain.
+    displaced: Sequence[PodObject] | None = None
+
+    @property
+    def role_change(self) -> RoleChange:
+        return self.condition.role_change if self.condition else RoleChange()
+
+
+def reason_to_drain(node: DeclaredNode) -> str | None:
+    if node.displaced is None:
+        return None
+    if node.displaced:
+        return describe_displaced(node.displaced)
+    return "an earlier run has not finished its drain"
+
+
+def reason_to_revert_roles(node: DeclaredNode) -> str | None:
+    if reverted := node.role_change.reverted:
+        return f"an earlier run began to add {', '.join(reverted)}, but that is no longer declared"
+    return None
+
+
+def reason_to_register(node: DeclaredNode) -> str | None:
+    if node.node_obj is None:
+        return "no Node of this name exists"
+    # Other nodes act on role labels, so the deploy step sets new ones at the last moment.
+    if not node.change_count or node.role_change.added:
+        return None
+    noun = "field" if node.change_count == 1 else "fields"
+    return f"the Node differs from the declaration in {node.change_count} {noun}"
+
+
+def reason_to_reconnect(node: DeclaredNode) -> Text | None:
+    if node.condition is None:
+        return None
+    return node.condition.reconnect_reason
+
+
+def reason_to_deploy(node: DeclaredNode) -> Text | None:
+    if node.node_obj is None or not health.is_deployed(node.node_obj):
+        return NEVER_DEPLOYED
+    if node.condition is None:
+        return None
+    if added := node.role_change.added:
+        return f"it takes on {', '.join(added)}"
+    if node.condition.deploy_reason:
+        return node.condition.deploy_reason
+    return "redeploy=True requests it" if node.condition.redeploy else None
+
+
+def reason_to_check_host(node: DeclaredNode) -> str | None:
+    return "the expansion will change the host" if reason_to_deploy(node) else None
+
+
+def reason_to_verify(node: DeclaredNode) -> str | None:
+    if node.condition is None or node.condition.problems:
+        return AWAITS_RECOVERY
+    return AWAITS_RECOVERY if health.find_ready_problems(node.node_obj or {}) else None
+
+
+def reason_to_uncordon(node: DeclaredNode) -> str | None:
+    """Return why the node will have to be uncordoned, or None if it will not.
+
+    This extension creates each new Node cordoned, and only removes a cordon that it has set itself.
+    """
+    if node.node_obj is None:
+        return "a new Node is cordoned until it is verified"
+    if node.displaced is not None:
+        return "the drain cordons it, unless someone else has"
+    if awaits_pod_test(node.node_obj) and not reason_to_deploy(node):
+        return "it has not passed the Pod test since its deployment"
+    if has_claimed_cordon(node.node_obj):
+        return "it has not been verified since its deployment"
+    return (
+        "it is still cordoned from its registration" if is_cordoned_by_us(node.node_obj) else None
+    )
+
+
+# No plan lists this step. The scheduler inserts it when it is a control-plane node's turn to join.
+HEALTH_STEP = Step(
+    name=StepName.HEALTH,
+    purpose="the control plane is healthy, before a control-plane node joins",
+    run=wait_for_control_plane,
+    changes=False,
+)
+# ``planning/host_preparation.py`` plans this step, once the deployment has been inspected.
+PREPARE_STEP = Step(
+    name=StepName.PREPARE,
+    purpose="a new host has its minion, packages and images; the cluster is unchanged",
+    run=prepare_host,
+)
+
+EXPANSION_STEPS = (
+    Step(
+        name=StepName.CHECK_SSH,
+        purpose="the host accepts SSH connections with the declared key",
+        reason=reason_to_check_host,
+        run=None,
+        changes=False,
+    ),
+    Step(
+        name=StepName.PREFLIGHT,
+        purpose="the host meets the requirements",
+        reason=reason_to_check_host,
+        run=None,
+        changes=False,
+    ),
+    PREPARE_STEP,
+    Step(
+        name=StepName.DRAIN,
+        purpose="the Pods that new labels or taints displace have moved, and are Ready again",
+        reason=reason_to_drain,
+        run=drain_node,
+    ),
+    Step(
+        name=StepName.REVERT_ROLES,
+        purpose="half-added roles that are no longer declared are taken back",
+        reason=reason_to_revert_roles,
+        run=revert_roles,
+    ),
+    Step(
+        name=StepName.REGISTER,
+        purpose="the Node matches the declaration; a new one is cordoned",
+        reason=reason_to_register,
+        run=register_node,
+    ),
+    Step(
+        name=StepName.RECONNECT,
+        purpose="the master can reach the node's minion",
+        reason=reason_to_reconnect,
+        run=reconnect_minion,
+    ),
+    HEALTH_STEP,
+    Step(
+        name=StepName.DEPLOY,
+        purpose="the node has joined the cluster with its declared roles",
+        reason=reason_to_deploy,
+        run=deploy_node,
+    ),
+    Step(
+        name=StepName.VERIFY,
+        purpose="the node is healthy and matches the declaration; a deployed one runs Pods",
+        reason=reason_to_verify,
+        run=verify_node,
+        reason_if_changed="every change is verified",
+        changes=False,
+    ),
+    Step(
+        name=StepName.UNCORDON,
+        purpose="Pods can be scheduled on the node",
+        reason=reason_to_uncordon,
+        run=uncordon_node,
+    ),
+)

@@ -15,13 +15,13 @@ from metalk8s_expand.cluster.hosts import duplicates, prepared_hosts
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import read_snapshot
 from metalk8s_expand.deployments.health.verification import COREDNS
+from metalk8s_expand.operations.expansion import scheduling
 from metalk8s_expand.operations.expansion.completion import (
     clean_up_learners,
     collect_follow_up,
     finish_run,
 )
 from metalk8s_expand.operations.expansion.operation import MINION_LOG, Expansion
-from metalk8s_expand.operations.expansion.options import ExpandOptions
 from metalk8s_expand.operations.expansion.planning import preview
 from metalk8s_expand.operations.expansion.planning.plan import (
     ExpansionPreview,
@@ -29,10 +29,9 @@ from metalk8s_expand.operations.expansion.planning.plan import (
     SelectPlan,
     adds_etcd_member,
 )
-from metalk8s_expand.operations.expansion.request import ExpandRequest
-from metalk8s_expand.operations.expansion.roles.addition import forget_verified
-from metalk8s_expand.operations.expansion.scheduling import canary
-from metalk8s_expand.operations.expansion.scheduling.scheduler import schedule
+from metalk8s_expand.operations.expansion.request import ExpandOptions, ExpandRequest
+from metalk8s_expand.operations.expansion.roles import forget_verified
+from metalk8s_expand.operations.expansion.scheduling import schedule
 from metalk8s_expand.operations.expansion.verify.final_checks import (
     find_unready_pods,
     run_final_checks,
@@ -188,7 +187,7 @@ def execute_expansion(planned: PlannedExpansion) -> OperationResult:
     # is down.
     schedule(expansion, undrained.without(changing.deploying))
     try:
-        canary.deploy_nodes(expansion, undrained.only(changing.deploying))
+        scheduling.deploy_nodes(expansion, undrained.only(changing.deploying))
         schedule(expansion, changing.only(changing.draining))
     finally:
         expansion.pod_test.delete_waiting_pair()

@@ -1,8 +1,8 @@
-"""Plan a preparation: the plan of an expansion, up to its ``prepare`` step."""
+"""Plan a preparation, which is an expansion up to its ``prepare`` step, and print that plan."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
 from metalk8s_expand.cluster.config.settings import PILLAR, Settings
@@ -11,14 +11,32 @@ from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.deployments.interface.traits import Adjustments
 from metalk8s_expand.operations.expansion.planning import planner
-from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
+from metalk8s_expand.operations.expansion.planning.plan import (
+    NodePlan,
+    NodePlanData,
+    Plan,
+    PreviewData,
+    WaveData,
+)
 from metalk8s_expand.operations.expansion.planning.preview import select_nodes
-from metalk8s_expand.operations.expansion.planning.schema import WaveData
+from metalk8s_expand.operations.expansion.planning.render import render_refusal
 from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.preflight.cluster_checks import check_cluster
+from metalk8s_expand.operations.preflight.render import render_preflight
 from metalk8s_expand.operations.queue.diagnosis import predict_early_joins
 from metalk8s_expand.platform.clock import Clock
-from metalk8s_expand.platform.messages import Command, Hint, Problem, build_command
+from metalk8s_expand.platform.console.formatting import format_count
+from metalk8s_expand.platform.console.messages import group_rows, render_warnings
+from metalk8s_expand.platform.console.text import Block, Segment, build_text_block
+from metalk8s_expand.platform.messages import (
+    Command,
+    Hint,
+    Problem,
+    build_command,
+    load_hint,
+    load_problems,
+    to_problem,
+)
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.plans import Refuse
@@ -26,6 +44,8 @@ from metalk8s_expand.runs.steps import StepName
 
 HOST_WAVE = "hosts"
 STEPS = (StepName.CHECK_SSH, StepName.PREFLIGHT, StepName.PREPARE)
+
+TABLE_HEADER = ("host", "roles", "version", "reason")
 
 
 @dataclass(frozen=True)
@@ -145,3 +165,53 @@ def _describe_used_host(name: str, evidence: str) -> Problem:
         build_command("remove_node", name),
     )
     return Problem("host-not-new", message, name, f"{name} ")
+
+
+def render_plan(plan: PreviewData, apply_command: Command | None) -> list[Block]:
+    """Render a dry run, or, without a command that applies it, the plan for the prompt."""
+    if apply_command is None:
+        return _render_hosts(plan)
+    error = plan.get("refusal")
+    blocks = render_refusal(plan, "prepare") + _render_hosts(plan)
+    blocks.append(build_text_block("Dry run: nothing was changed.", joined=True))
+    if plan["waves"] and not error:
+        blocks.append(
+            build_text_block(Segment("To apply it: ", "title"), apply_command, joined=True)
+        )
+    return blocks
+
+
+def _render_hosts(plan: PreviewData) -> list[Block]:
+    nodes = [*plan["control_plane"], *plan["workers"]]
+    if not nodes:
+        return [build_text_block("Nothing to do: every selected host is prepared or deployed.")]
+    hosts = [node for node in nodes if node["steps"]]
+    blockers = [
+        to_problem(load_hint(node["refused"], node["commands"]))
+        for node in nodes
+        if node["refused"]
+    ]
+    blocks = []
+    summary = f"{format_count(len(hosts), 'host')} to prepare"
+    if hosts:
+        blocks.append(_render_table(hosts))
+        # If all hosts are refused, the error lists them.
+        blocks += render_warnings(blockers, Segment("REFUSED: ", "bad"))
+        summary += f" (up to {plan['waves'][0]['at_once']} at a time)"
+    blocks += render_warnings(load_problems(plan["warnings"], plan["warning_details"]))
+    if "preflight" in plan and plan["preflight"]["hosts"]:
+        blocks += render_preflight(plan["preflight"])
+    summary += f", {len(plan['unchanged'])} unchanged"
+    if blockers:
+        summary += f", {len(blockers)} refused"
+    summary += ". The cluster does not change."
+    return [*blocks, build_text_block(Segment("Plan: ", "title"), summary)]
+
+
+def _render_table(hosts: Sequence[NodePlanData]) -> Block:
+    def describe(host: NodePlanData) -> tuple[str, str, str]:
+        return ", ".join(host["roles"]), host["version"], host["steps"][-1]["reason"]
+
+    groups = group_rows(hosts, lambda host: (host["node"], describe(host)))
+    rows = tuple((label, *describe(group[0])) for label, group in groups)
+    return Block(header=TABLE_HEADER, rows=rows, noun="rows")

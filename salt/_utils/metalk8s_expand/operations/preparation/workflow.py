@@ -9,11 +9,9 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import read_snapshot
 from metalk8s_expand.operations.expansion import workflow
 from metalk8s_expand.operations.expansion.operation import Expansion
-from metalk8s_expand.operations.expansion.options import ExpandOptions
 from metalk8s_expand.operations.expansion.planning.plan import Plan
-from metalk8s_expand.operations.expansion.request import ExpandRequest
-from metalk8s_expand.operations.expansion.scheduling.failure_streak import FailureStreak
-from metalk8s_expand.operations.expansion.scheduling.scheduler import prepare_node
+from metalk8s_expand.operations.expansion.request import ExpandOptions, ExpandRequest
+from metalk8s_expand.operations.expansion.scheduling import FailureStreak, prepare_node
 from metalk8s_expand.operations.preparation import planner
 from metalk8s_expand.platform.clock import Task
 from metalk8s_expand.platform.errors import DeployError, raise_if_error

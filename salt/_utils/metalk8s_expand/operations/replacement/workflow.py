@@ -14,20 +14,18 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.deployments.interface.departure import NEW_DISKS_CODE
-from metalk8s_expand.operations.expansion import installers
+from metalk8s_expand.operations.expansion import deploy, installers
 from metalk8s_expand.operations.expansion import workflow as expansion_workflow
-from metalk8s_expand.operations.expansion.deploy import master_delays
-from metalk8s_expand.operations.expansion.options import ExpandOptions
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan
+from metalk8s_expand.operations.expansion.request import ExpandOptions
 from metalk8s_expand.operations.queue.store import delete_requests
 from metalk8s_expand.operations.removal import workflow as removal_workflow
-from metalk8s_expand.operations.removal.goal import find_remains
+from metalk8s_expand.operations.removal.cleanup import find_remains
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
 from metalk8s_expand.operations.removal.planning.planner import discover_and_plan
 from metalk8s_expand.operations.replacement import planner
-from metalk8s_expand.operations.replacement.plan import ReplacementPlan
-from metalk8s_expand.operations.replacement.request import ReplacementRequest
+from metalk8s_expand.operations.replacement.plan import ReplacementPlan, ReplacementRequest
 from metalk8s_expand.operations.replacement.rules import Observation, Order
 from metalk8s_expand.platform.clock import Wait, retry_until, run_task, wait_until
 from metalk8s_expand.platform.errors import (
@@ -59,7 +57,7 @@ def plan_replacement(
     # The old node must not leave while the new one cannot be deployed.
     new = settings.node(request.new)
     traits = installers.get_installer(run.cluster, new).traits
-    run_task(master_delays.wait_for_services(run, new, "plan", traits), run.clock)
+    run_task(deploy.wait_for_services(run, new, "plan", traits), run.clock)
     with run.keep_alive(interruptible=True):
         run.progress(request.old, "plan", "checking the old node and the new host")
         plan = planner.Planner(

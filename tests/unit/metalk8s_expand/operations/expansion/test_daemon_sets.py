@@ -2,7 +2,7 @@
 
 import pytest
 
-from metalk8s_expand.operations.expansion.deferred.daemon_sets import find_missing
+from metalk8s_expand.operations.expansion.daemon_sets import find_missing
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.deployments.metalk8s.deployment import TRAITS
-from metalk8s_expand.operations.expansion.deploy.failure_hints import explain_failure
+from metalk8s_expand.operations.expansion.failure_hints import explain_failure
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.messages import Hint, to_problem
 from metalk8s_expand.platform.salt import orchestration_result

@@ -17,6 +17,7 @@ from metalk8s_expand.cluster.nodes.roles import PROFILES
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
 from metalk8s_expand.deployments.metalk8s.deployment import TRAITS as METALK8S
 from metalk8s_expand.deployments.standalone.deployment import TRAITS as STANDALONE
+from metalk8s_expand.operations.expansion.diagnosis import NodeDiagnosis
 from metalk8s_expand.operations.expansion.planning.builder import (
     add_prepare_step,
     build_node_plan,
@@ -24,7 +25,6 @@ from metalk8s_expand.operations.expansion.planning.builder import (
 )
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.expansion.planning.render import render_plan
-from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis
 from metalk8s_expand.platform.console.text import render_text
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.messages import build_command, serialize_texts, to_problem

@@ -24,10 +24,10 @@ from metalk8s_expand.deployments.interface.traits import Adjustments, Preparatio
 from metalk8s_expand.deployments.metalk8s.deployment import TRAITS as METALK8S
 from metalk8s_expand.deployments.standalone.deployment import INSTALLER
 from metalk8s_expand.deployments.standalone.deployment import TRAITS as STANDALONE
+from metalk8s_expand.operations.expansion import scheduling
+from metalk8s_expand.operations.expansion.diagnosis import NodeDiagnosis
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.builder import add_prepare_step, build_plan
-from metalk8s_expand.operations.expansion.scheduling import scheduler
-from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis
 from metalk8s_expand.operations.expansion.verify.final_checks import wait_for_recovery
 from metalk8s_expand.operations.expansion.verify.node_verification import VERIFY_TIMEOUT_S
 from metalk8s_expand.operations.preflight import cluster_checks
@@ -141,7 +141,7 @@ class Setting:
             "metalk8s_expand.operations.expansion.installers.resolve_deployment",
             return_value=mock.Mock(installer=INSTALLER),
         ):
-            scheduler.schedule(self.expansion, replace(plan, nodes=tuple(nodes)))
+            scheduling.schedule(self.expansion, replace(plan, nodes=tuple(nodes)))
 
     def prepare_all(self) -> None:
         """Run the plan with a preparation of each host."""
@@ -1040,7 +1040,7 @@ class TestRestartedPods:
 
         made.kube.fail = restart
         plan = build_plan(made.settings, {})
-        scheduler.schedule(made.expansion, plan)
+        scheduling.schedule(made.expansion, plan)
         return wait_for_recovery(made.expansion, plan, dict.fromkeys(down, ()))
 
     def test_run_ends_when_they_are_ready(self, setting: Any) -> None:

@@ -11,7 +11,7 @@ import pytest
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan, SelectPlan
-from metalk8s_expand.operations.expansion.step_table import EXPANSION_STEPS
+from metalk8s_expand.operations.expansion.steps import EXPANSION_STEPS
 from metalk8s_expand.operations.queue.rules import ATTEMPT_IN_PROGRESS, MAX_ATTEMPTS
 from metalk8s_expand.operations.queue.store import list_requests, read_requests, submit_request
 from metalk8s_expand.operations.queue.worker import QueueWorker, render_requests

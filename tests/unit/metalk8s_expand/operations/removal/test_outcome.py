@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from metalk8s_expand.operations.removal import host_reset
-from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
+from metalk8s_expand.operations.removal.steps import REMOVAL_STEPS
 from metalk8s_expand.platform.errors import UnreachableError
 from tests.fakes.kube import PODS
 from tests.simulation import library

@@ -15,6 +15,7 @@ from metalk8s_expand.cluster.nodes.heartbeats import find_unresponsive_kubelets
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.deployments.health import verification, versions
+from metalk8s_expand.operations.expansion.diagnosis import NodeDiagnosis
 from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.expansion.planning.repair_rules import (
@@ -25,7 +26,6 @@ from metalk8s_expand.operations.expansion.planning.repair_rules import (
     find_redeploy_reason,
     list_deployed_files,
 )
-from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis
 from metalk8s_expand.operations.preflight.cluster_checks import (
     MAX_MINIONS_PER_HINT,
     format_minion_hints,

@@ -12,7 +12,7 @@ from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.deployments.cluster_wide import proxy_update
 from metalk8s_expand.deployments.interface.traits import CLEAN_UP_LEARNER, UNLIST_MASTER
 from metalk8s_expand.operations import learners
-from metalk8s_expand.operations.expansion.deferred.work import find_deferred_work
+from metalk8s_expand.operations.expansion.deferred import find_deferred_work
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import UnreachableError

@@ -20,10 +20,10 @@ from metalk8s_expand.deployments.health.pod_network import ANY_CONDITION
 from metalk8s_expand.deployments.interface.deployment import AdjustmentPlan
 from metalk8s_expand.deployments.interface.traits import Adjustments, Traits
 from metalk8s_expand.deployments.resolver import find_role_blockers, resolve_deployment
+from metalk8s_expand.operations.expansion.diagnosis import NodeDiagnosis
 from metalk8s_expand.operations.expansion.installers import get_installer, group_by_installer
-from metalk8s_expand.operations.expansion.planning import dead_peers, drains, host_conflicts
-from metalk8s_expand.operations.expansion.planning.builder import build_plan
-from metalk8s_expand.operations.expansion.planning.host_preparation import inspect_new_hosts
+from metalk8s_expand.operations.expansion.planning import host_conflicts, refusals
+from metalk8s_expand.operations.expansion.planning.builder import build_plan, inspect_new_hosts
 from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
     diagnose_nodes,
     find_interrupted_upgrades,
@@ -31,9 +31,9 @@ from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
 )
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.expansion.planning.repair_rules import LastDeployment
+from metalk8s_expand.operations.expansion.planning.warnings import find, list_warnings
 from metalk8s_expand.operations.expansion.request import PlanOptions
-from metalk8s_expand.operations.expansion.roles.planning import RolePlanner
-from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis
+from metalk8s_expand.operations.expansion.roles import RolePlanner
 from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.registration.blockers import find_unlabeled_member
@@ -120,7 +120,7 @@ def compute_plan(
         drain_timeout_s=options.drain_timeout_s,
         warnings=tuple(warnings),
     )
-    plan = drains.add_losses(cluster.kube, plan, snapshot.nodes, clock)
+    plan = refusals.add_losses(cluster.kube, plan, snapshot.nodes, clock)
     plan = stages.predict_effects(plan)
     plan = limit_to_master_capacity(cluster, plan, plan.deploying)
     _log_plan(plan)
@@ -247,13 +247,13 @@ class _Stages:
         starting = [each.node for each in plan.nodes if each.enters_service]
         is_monitored = any(self.get_traits(node).network_monitor for node in starting)
         monitored = node_objects if is_monitored else []
-        dead_names = dead_peers.find(kube, monitored, plan.nodes)
+        dead_names = find(kube, monitored, plan.nodes)
         network = pod_network.observe(monitored, has_dead_peers=bool(dead_names))
         plan = replace(plan, pod_network=network)
         entering = [each.name for each in plan.nodes if each.has_step(StepName.UNCORDON)]
         new_names = [each.name for each in plan.nodes if each.steps and not each.is_registered]
         warnings = predict_remaining_pods(kube, new_names, self.snapshot.removed, self.clock)
-        warnings += dead_peers.list_warnings(dead_names, network)
+        warnings += list_warnings(dead_names, network)
         warnings += _list_pod_network_warnings(self.cluster, plan)
         warnings += pod_subnets.predict_shortage(kube, node_objects, entering)
         return replace(plan, warnings=(*plan.warnings, *warnings))

@@ -12,8 +12,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.snapshots import predict_failure
 from metalk8s_expand.cluster.hosts import unverified_hosts
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot, read_snapshot
-from metalk8s_expand.operations.expansion.options import ExpandOptions, build_expand_command
-from metalk8s_expand.operations.expansion.planning import drains, planner, voter_restarts
+from metalk8s_expand.operations.expansion.planning import planner, refusals
 from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
     check_ca_minion,
     describe_unresponsive_minions,
@@ -22,12 +21,16 @@ from metalk8s_expand.operations.expansion.planning.pending_work import add_pendi
 from metalk8s_expand.operations.expansion.planning.plan import (
     ExpansionPreview,
     Plan,
+    PreviewData,
     SelectPlan,
     adds_etcd_member,
 )
-from metalk8s_expand.operations.expansion.planning.schema import PreviewData
 from metalk8s_expand.operations.expansion.planning.warnings import find_warnings
-from metalk8s_expand.operations.expansion.request import ExpandRequest
+from metalk8s_expand.operations.expansion.request import (
+    ExpandOptions,
+    ExpandRequest,
+    build_expand_command,
+)
 from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.preflight import hosts as preflight_hosts
 from metalk8s_expand.operations.preflight.findings import PreflightResult
@@ -83,10 +86,10 @@ def plan_and_check(
     idle = plan.without(busy)
     refuse(
         idle.rejection
-        or voter_restarts.find_error(cluster, snapshot.members or (), idle.nodes)
+        or refusals.find_error(cluster, snapshot.members or (), idle.nodes)
         or check_ca_minion(cluster, settings, idle)
     )
-    refuse(drains.check_consent(plan, options, partial(build_expand_command, request, options)))
+    refuse(refusals.check_consent(plan, options, partial(build_expand_command, request, options)))
     warnings = [*skipped.values(), *find_warnings(cluster, snapshot, settings, plan)]
     warnings += describe_unresponsive_minions(cluster, snapshot, settings, plan)
     return CheckedPlan(plan, names, skipped, warnings)

@@ -15,7 +15,7 @@ from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.expansion.planning.repair_rules import advise_on_missing_member
-from metalk8s_expand.operations.expansion.scheduling.scheduler import skip_if_stopped
+from metalk8s_expand.operations.expansion.scheduling import skip_if_stopped
 from metalk8s_expand.operations.expansion.verify import network_pods, pod_verification
 from metalk8s_expand.operations.expansion.verify.node_verification import VERIFY_TIMEOUT_S
 from metalk8s_expand.platform.clock import Wait, wait_until

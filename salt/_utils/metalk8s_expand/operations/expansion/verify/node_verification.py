@@ -13,7 +13,7 @@ from metalk8s_expand.deployments.health import pod_network, pod_subnets, verific
 from metalk8s_expand.operations.expansion import cordons
 from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
-from metalk8s_expand.operations.expansion.roles.addition import mark_verified
+from metalk8s_expand.operations.expansion.roles import mark_verified
 from metalk8s_expand.operations.expansion.verify import network_pods, pod_verification
 from metalk8s_expand.operations.pod_test import routes
 from metalk8s_expand.platform.clock import (

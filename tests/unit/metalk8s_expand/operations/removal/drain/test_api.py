@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.cluster.workloads import eviction
-from metalk8s_expand.operations.removal.drain import api as drain_api
-from metalk8s_expand.operations.removal.drain.api import list_attachments
+from metalk8s_expand.operations.removal import kube_requests as drain_api
+from metalk8s_expand.operations.removal.kube_requests import list_attachments
 from metalk8s_expand.platform.errors import ConflictError
 
 POD = {"metadata": {"name": "p", "namespace": "ns", "uid": "u"}}

@@ -7,11 +7,12 @@ later run can finish it if this one is interrupted.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 
 from metalk8s_expand.cluster import coredns
-from metalk8s_expand.cluster.nodes import health, termination
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned
 from metalk8s_expand.deployments.interface.traits import (
     CLEAN_UP_LEARNER,
@@ -20,21 +21,37 @@ from metalk8s_expand.deployments.interface.traits import (
     UNLIST_MASTER,
     VERIFY_DAEMON_SETS,
 )
-from metalk8s_expand.operations.expansion.deferred import (
-    controller_manager,
-    daemon_sets,
-    rejected_pods,
-)
-from metalk8s_expand.platform.clock import NEXT_TURN, Task, Wait, poll_problems, retry
+from metalk8s_expand.operations.expansion import daemon_sets
+from metalk8s_expand.platform.clock import NEXT_TURN, Clock, Task, Wait, poll_problems, retry
 from metalk8s_expand.platform.errors import DeadlineError, DeployError, ExpandError
-from metalk8s_expand.platform.kubernetes.client import TimeLimit, retry_on_conflict
-from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE, NodeObject
+from metalk8s_expand.platform.kubernetes.client import (
+    Kube,
+    TimeLimit,
+    read_latest_events,
+    retry_on_conflict,
+)
+from metalk8s_expand.platform.kubernetes.objects import (
+    SYSTEM_NAMESPACE,
+    NodeObject,
+    PodObject,
+    get_name,
+)
 from metalk8s_expand.platform.messages import Command, Hint, Problem, Text, to_problem
+from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.record import JournalRecord
 from metalk8s_expand.runs.output.progress import WaitNotice
 from metalk8s_expand.runs.reports.report import PhaseLog, PhaseName
 from metalk8s_expand.runs.steps import StepName
+
+CONTROLLER_MANAGER = "kube-controller-manager"
+# The kubelet waits up to five minutes before it restarts a crash-looping container.
+RESTART_TIMEOUT_S = 360.0
+RESTART_POLL_INTERVAL_S = 2.0
+KILL_TIMEOUT_S = 15.0
+
+MAX_REASON_LENGTH = 500
+RETRY_ANNOTATION = "metalk8s-expand.scality.com/retried"
 
 # A working controller creates the Pods within a second. This also covers a leader election.
 CREATION_TIMEOUT_S = 60.0
@@ -43,6 +60,119 @@ EVENT_POLL_INTERVAL_S = 5.0
 API_TIMEOUT_S = 20.0
 # The API may be unavailable for a while, because a control-plane node joins at the same time.
 API_OUTAGE_TIMEOUT_S = 120.0
+
+
+def restart_all(
+    cluster: ClusterContext, clock: Clock, before_restart: Callable[[str], None], notice: WaitNotice
+) -> Task[None]:
+    """Restart the running controller managers one at a time; yield while waiting for one.
+
+    ``before_restart`` is called with the name of each master, and may raise to abort. If a
+    controller manager does not become Ready again, DeployError is raised and the remaining ones are
+    not restarted.
+    """
+    for master in map(get_name, cluster.kube.nodes(roles.format_label_key(roles.MASTER))):
+        restart_count = _count_restarts_if_ready(_read_pod(cluster.kube, master))
+        if restart_count is None:
+            continue
+        before_restart(master)
+        responses = cluster.minions(resends=False).run_job(
+            [master], "ps.pkill", [CONTROLLER_MANAGER], KILL_TIMEOUT_S
+        )
+        if not isinstance(responses.get(master), Mapping):
+            raise DeployError(
+                f"cannot restart {CONTROLLER_MANAGER} on {master}: its minion did not stop it",
+                code="controller-manager-restart-failed",
+                hint=Hint(f"on {master}, run: ", Command(f"pkill --full {CONTROLLER_MANAGER}")),
+            )
+        yield from _wait_for_restart(cluster.kube, master, restart_count, clock, notice)
+
+
+def _wait_for_restart(
+    kube: Kube, master: str, restart_count: int, clock: Clock, notice: WaitNotice
+) -> Task[None]:
+    pod = f"{CONTROLLER_MANAGER}-{master}"
+
+    def find_problems() -> list[Problem]:
+        pod_obj = _read_pod(kube, master)
+        if _count_restarts_if_ready(pod_obj) not in (None, restart_count):
+            return []
+        problems = health.find_pod_problems(f"Pod {pod}", pod_obj)
+        return problems or [to_problem(f"the kubelet has not reported a restart of Pod {pod}")]
+
+    hint = Hint(
+        "find the cause on the bootstrap node: ",
+        Command(f"kubectl --namespace {SYSTEM_NAMESPACE} describe pod {pod}"),
+    )
+    wait = Wait(
+        f"{pod} to restart",
+        RESTART_TIMEOUT_S,
+        RESTART_POLL_INTERVAL_S,
+        hint=hint,
+        error=DeployError,
+        code="controller-manager-restart-failed",
+    )
+    yield from poll_problems(wait, notice.watch(find_problems), clock)
+
+
+def _read_pod(kube: Kube, master: str) -> PodObject:
+    return kube.pod(SYSTEM_NAMESPACE, f"{CONTROLLER_MANAGER}-{master}") or {}
+
+
+def _count_restarts_if_ready(pod: PodObject) -> int | None:
+    """Return the restart count of a controller manager, or None unless it is Ready."""
+    containers = (pod.get("status") or {}).get("containerStatuses") or ()
+    if not containers or health.find_ready_problems(pod):
+        return None
+    return int(containers[0].get("restartCount", 0))
+
+
+def find_rejections(kube: Kube, name: str, now: float) -> list[Problem]:
+    """Quote the reason for each missing Pod that its DaemonSet has recently failed to create."""
+    all_daemon_sets = kube.daemon_sets(SYSTEM_NAMESPACE)
+    if not all_daemon_sets or (node_obj := kube.node(name)) is None:
+        return []
+    missing = daemon_sets.find_missing(node_obj, all_daemon_sets, kube.list_system_pods(name))
+    reasons = read_reasons(kube, now) if missing else {}
+    return [
+        Problem(
+            "daemon-set-pod-rejected",
+            f"DaemonSet {SYSTEM_NAMESPACE}/{daemon_set} has no Pod on {name}: {reason}",
+            name,
+        )
+        for daemon_set in missing
+        if (reason := reasons.get(daemon_set))
+    ]
+
+
+def read_reasons(kube: Kube, now: float) -> dict[str, str]:
+    """Return the latest reason why each DaemonSet could not create a Pod, by its name."""
+    return read_messages(kube, "DaemonSet", "reason=FailedCreate", now)
+
+
+def read_messages(kube: Kube, kind: str, selector: str, now: float) -> dict[str, str]:
+    """Return the message of the latest selected event of each object of a kind, by its name."""
+    reasons = {}
+    for event in read_latest_events(kube, SYSTEM_NAMESPACE, selector, now):
+        subject = event.get("involvedObject") or {}
+        if subject.get("kind") == kind:
+            # A probe's output has several lines.
+            message = " ".join(event.get("message", "").split())
+            reasons[subject.get("name", "")] = sanitize(message, MAX_REASON_LENGTH)
+    return reasons
+
+
+def build_hint(now: float) -> Hint:
+    """Return the advice. Any change to a DaemonSet ends the back-off of its controller."""
+    return Hint(
+        "repair or remove what rejects these Pods. Kubernetes may wait many minutes before it tries"
+        " again; to have it try now, without restarting any Pod, on the bootstrap node: ",
+        Command(
+            f"kubectl --namespace {SYSTEM_NAMESPACE} annotate daemonsets --all --overwrite"
+            f" {RETRY_ANNOTATION}={now:.0f}"
+        ),
+        "; then run the same command again",
+    )
 
 
 def find_deferred_work(
@@ -179,7 +309,7 @@ class DeferredWorkRunner:
             nonlocal rejections, events_due_at
             problems = self._find_problems(name)
             if problems and run.clock.monotonic() >= events_due_at:
-                rejections = rejected_pods.find_rejections(run.cluster.kube, name, run.clock.now())
+                rejections = find_rejections(run.cluster.kube, name, run.clock.now())
                 events_due_at = run.clock.monotonic() + EVENT_POLL_INTERVAL_S
             return (rejections or problems) if problems else []
 
@@ -194,17 +324,17 @@ class DeferredWorkRunner:
         clock = self.run.clock
         deadline = clock.monotonic() + timeout
 
-        def find_rejections() -> list[Problem]:
-            return rejected_pods.find_rejections(self.run.cluster.kube, name, clock.now())
+        def read_rejections() -> list[Problem]:
+            return find_rejections(self.run.cluster.kube, name, clock.now())
 
         wait = Wait("the API to list the node's DaemonSet Pods", API_OUTAGE_TIMEOUT_S)
-        while problems := (yield from retry(wait, find_rejections, clock)):
+        while problems := (yield from retry(wait, read_rejections, clock)):
             if clock.monotonic() >= deadline:
                 raise DeployError(
                     "the API rejects the node's DaemonSet Pods",
                     code="daemon-set-pods-missing",
                     problems=problems,
-                    hint=rejected_pods.build_hint(clock.now()),
+                    hint=build_hint(clock.now()),
                 )
             yield EVENT_POLL_INTERVAL_S
 
@@ -241,7 +371,7 @@ class DeferredWorkRunner:
         self._is_restarting = True
         notice = WaitNotice(run.progress, run.clock, name, StepName.VERIFY)
         try:
-            yield from controller_manager.restart_all(run.cluster, run.clock, announce, notice)
+            yield from restart_all(run.cluster, run.clock, announce, notice)
         finally:
             self._is_restarting = False
         if masters:

@@ -1,4 +1,4 @@
-"""Run a Salt orchestration for one node, and record its states as step results."""
+"""Run a node's orchestrations, report what they do, and repeat those that need no repair."""
 
 from __future__ import annotations
 
@@ -9,22 +9,24 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 
-from metalk8s_expand.cluster.hosts import prepared_hosts, unverified_hosts
+from metalk8s_expand.cluster.etcd.members import format_peer_url
+from metalk8s_expand.cluster.hosts import minion_key, prepared_hosts, unverified_hosts
 from metalk8s_expand.cluster.nodes import health, termination
+from metalk8s_expand.cluster.nodes.health import explain_containers
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import mark_stale
-from metalk8s_expand.operations.expansion.deferred import rejected_pods
-from metalk8s_expand.operations.expansion.deploy import master_delays
-from metalk8s_expand.operations.expansion.deploy.failure_hints import explain_failure
-from metalk8s_expand.operations.expansion.deploy.job_activity import JobActivity
-from metalk8s_expand.operations.expansion.host_watch import HOST_DOWN_CODE
+from metalk8s_expand.deployments.health import verification
+from metalk8s_expand.deployments.interface.traits import Traits
+from metalk8s_expand.operations.expansion import deferred, failure_hints
+from metalk8s_expand.operations.expansion.failure_hints import explain_failure
+from metalk8s_expand.operations.expansion.host_watch import HOST_DOWN_CODE, UNRESPONSIVE_MINION
 from metalk8s_expand.operations.expansion.operation import (
     MINION_LOG,
     Expansion,
     ensure_not_terminating,
 )
-from metalk8s_expand.operations.learners import PROGRESS_LABEL
-from metalk8s_expand.platform.clock import Task
+from metalk8s_expand.operations.learners import PROGRESS_LABEL, Learner
+from metalk8s_expand.platform.clock import Task, Wait, poll_problems
 from metalk8s_expand.platform.errors import (
     DeadlineError,
     DeployError,
@@ -32,22 +34,58 @@ from metalk8s_expand.platform.errors import (
     LockedError,
     UnreachableError,
 )
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE
 from metalk8s_expand.platform.messages import (
     Command,
     Hint,
     Problem,
+    Text,
     join_hints,
     label_with_node,
     to_problem,
 )
-from metalk8s_expand.platform.salt import orchestration_result
+from metalk8s_expand.platform.salt import minions, orchestration_result
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
+from metalk8s_expand.runs import orphaned_jobs, slow_master
+from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.orphaned_jobs import JobWatch, kill_orchestration
 from metalk8s_expand.runs.output.events import StepState
-from metalk8s_expand.runs.output.progress import WaitNotice
+from metalk8s_expand.runs.output.progress import WaitNotice, describe_problems
 from metalk8s_expand.runs.reports.report import StepResult
 
 log = logging.getLogger(__name__)
+
+
+# An orchestration normally takes a while, so its first progress line comes later than usual.
+FIRST_LINE_S = 60.0
+# How often a node that is slow to join is checked for the reason.
+CHECK_INTERVAL_S = 30.0
+# A deployment that does not manage its etcd member waits for it in one of these.
+NESTED_ORCHESTRATION = "state.orchestrate"
+LEARNER_ACTIVITY = "waiting for its etcd learner to start, copy the database and catch up"
+# For a state that calls a function or a runner, Salt's event has that name instead of the state ID.
+FUNCTION_ACTIVITIES: Mapping[str, str] = {
+    "mine.update": "updating the Salt mine",
+    "saltutil.refresh_pillar": "refreshing pillar data",
+    "saltutil.sync_all": "syncing Salt modules to the node",
+    NESTED_ORCHESTRATION: "running a nested orchestration",
+}
+
+POLL_INTERVAL_S = 2.0
+NOT_READY_CODE = "service-not-ready"
+# How a state fails if a request or a return was queued to a stalled worker of the master.
+TIMEOUT_PATTERN = "|".join(
+    [
+        failure_hints.NO_RESPONSE_PATTERN,
+        minions.REQUEST_TIMEOUT,
+        "SaltReqTimeoutError",
+        "(Message|Pillar|File client) timed out",
+        # Salt 3002 reports any failed request for the pillar like this.
+        "Exception getting pillar",
+        "ca_server did not respond",
+    ]
+)
 
 JOB_POLL_INTERVAL_S = 0.2
 MAX_MASTER_RETRIES = 3
@@ -62,6 +100,192 @@ SLOW_LEARNER_HINT = (
     "if etcd's log on the node shows that it was still receiving the database, raise"
     " metalk8s_expand:learner_timeout in the pillar, and keep deploy_timeout above it"
 )
+
+
+class JobActivity:
+    """Reports the running state of one orchestration job, or why its node has not joined yet."""
+
+    def __init__(self, run: RunContext, node: NodeSpec, step: str, traits: Traits) -> None:
+        self._traits = traits
+        self._run = run
+        self._node = node
+        self._notice = WaitNotice(run.progress, run.clock, node.name, step, FIRST_LINE_S)
+        self._state = ""
+        self._activity: Text = "starting the orchestration"
+        self._awaits_learner = False
+        self._checked_at = run.clock.monotonic()
+
+    def update(self, started_states: Sequence[str], is_minion_unresponsive: bool) -> None:
+        """Take the states that have started since the last call. Call this on every poll."""
+        now = self._run.clock.monotonic()
+        for state in started_states:
+            log.debug("node %s: state started: %s", self._node.name, state)
+            self._state = state
+            self._awaits_learner = False
+            self._activity = _describe_state(state, self._node.name, self._traits)
+            self._checked_at = now
+        if self._state and now - self._checked_at >= CHECK_INTERVAL_S:
+            self._activity = self._explain_delay()
+            self._checked_at = self._run.clock.monotonic()
+        # The copy can saturate the link, which also delays the minion.
+        is_explained = self._awaits_learner or not is_minion_unresponsive
+        self._notice.update(self._activity if is_explained else UNRESPONSIVE_MINION)
+
+    def _explain_delay(self) -> Text:
+        name = self._node.name
+        is_joining = self._state == self._traits.join_state.format(node=name)
+        self._awaits_learner = False
+        try:
+            if (is_joining or self._state == NESTED_ORCHESTRATION) and self._has_learner():
+                self._awaits_learner = True
+                return LEARNER_ACTIVITY
+            problems = self._find_join_problems() if is_joining else []
+        except ExpandError as error:
+            # Only the job decides whether the step fails.
+            problems = [to_problem(error.summary)]
+        if problems:
+            return describe_problems(problems)
+        return _describe_state(self._state, name, self._traits)
+
+    def _has_learner(self) -> bool:
+        if not self._node.is_etcd:
+            return False
+        peer_url = format_peer_url(self._node.address)
+        member = Learner(self._run, self._node.name, peer_url).find_member()
+        return member is not None and member.learner
+
+    def _find_join_problems(self) -> list[Problem]:
+        """Return what the node still lacks, using only requests about this one node."""
+        cluster = self._run.cluster
+        node_obj = cluster.kube.node(self._node.name)
+        if node_obj is None or not health.is_deployed(node_obj):
+            return [to_problem("the kubelet has not registered with the API server yet")]
+        problems = health.find_ready_problems(node_obj)
+        return problems or verification.find_node_problems(cluster, self._node)
+
+
+def _describe_state(name: str, node: str, traits: Traits) -> str:
+    for state_id, activity in traits.activities.items():
+        if name == state_id.format(node=node):
+            return activity
+    return FUNCTION_ACTIVITIES.get(name) or f'running "{name}"'
+
+
+# Wait for an unready or slow Salt master, and recognize the failures that it causes.
+#
+# MetalK8s's pillar lists only the ready addresses of a Service:
+# https://github.com/scality/metalk8s/blob/128.0.1/salt/_modules/metalk8s_kubernetes_utils.py#L169
+
+
+def wait_for_services(run: RunContext, node: NodeSpec, step: str, traits: Traits) -> Task[bool]:
+    """Wait for the endpoints that the node's states need. Return whether any were missing."""
+    was_unready = False
+
+    def find_problems() -> list[Problem]:
+        nonlocal was_unready
+        if was_unready:
+            run.ensure_step_can_start(step)
+        problems = _find_unready_services(run.cluster.kube, traits)
+        if not problems:
+            run.shared_waits.pop(NOT_READY_CODE, None)
+            return []
+        was_unready = True
+        reason = describe_problems(problems)
+        if NOT_READY_CODE not in run.shared_waits:
+            run.shared_waits[NOT_READY_CODE] = WaitNotice(run.progress, run.clock, "", step)
+            run.progress("", step, reason)
+        run.shared_waits[NOT_READY_CODE].update(reason)
+        run.progress.set_detail(node.name, step, reason)
+        return problems
+
+    wait = Wait(
+        "the endpoints of the Salt master and the repositories",
+        slow_master.TIMEOUT_S,
+        POLL_INTERVAL_S,
+        node=node.name,
+        code=NOT_READY_CODE,
+        hint="run the same command again once the Pod is Ready",
+    )
+    yield from poll_problems(wait, find_problems, run.clock)
+    return was_unready
+
+
+def _find_unready_services(kube: Kube, traits: Traits) -> list[Problem]:
+    problems = []
+    for service in traits.required_services:
+        try:
+            slices = kube.endpoint_slices(SYSTEM_NAMESPACE, service)
+        except UnreachableError:
+            # That is no evidence against the Pod. A step that then fails for it is repeated.
+            continue
+        if slices and not any(health.list_ready_addresses({"items": slices})):
+            message = Hint(
+                f"the {service} Pod is not Ready{_explain_service(kube, service)}, and the states"
+                " need its endpoint; for details, on the bootstrap node: ",
+                Command(
+                    f"kubectl describe pods --namespace={SYSTEM_NAMESPACE} --selector=app={service}"
+                ),
+            )
+            problems.append(Problem(NOT_READY_CODE, message))
+    return problems
+
+
+def _explain_service(kube: Kube, service: str) -> str:
+    """Return the state of the Service's unready container in parentheses, or ""."""
+    with suppress(UnreachableError):
+        for pod in kube.pods(SYSTEM_NAMESPACE, {"labelSelector": f"app={service}"}):
+            if reason := explain_containers(pod):
+                return f" ({reason})"
+    return ""
+
+
+def recover(
+    expansion: Expansion, node: NodeSpec, step: str, result: object, deadline: float
+) -> Task[str | None]:
+    """If the master may have caused an orchestration's failure, wait until a retry can work.
+
+    Return the reason for the retry, or None if the failure stands. Only the first failure counts,
+    because states without requisites go on to fail in other ways.
+    """
+    run = expansion.run
+    failure = orchestration_result.find_first_failure(result)
+    text = failure.text if failure else orchestration_result.find_problems(result)[0].text
+    traits = expansion.plans[node.name].traits
+    if traits.no_endpoint_pattern and re.search(traits.no_endpoint_pattern, text):
+        yield from wait_for_services(run, node, step, traits)
+        return "the salt-master or the repositories Pod was not Ready"
+    if not (failure and failure.is_silent) and not re.search(TIMEOUT_PATTERN, text):
+        return None
+    # A check of the pillar returns False, which looks like a minion that does not respond.
+    was_unready = yield from wait_for_services(run, node, step, traits)
+    involved = {node.name, expansion.settings.ca_minion, failure.minion if failure else None}
+    with suppress(DeadlineError):
+        yield from wait_for_minions(run, node, step, set(filter(None, involved)), deadline)
+        return "the Salt master was not Ready" if was_unready else "Salt was slow to respond"
+    return None
+
+
+def wait_for_minions(
+    run: RunContext, node: NodeSpec, step: str, names: set[str], deadline: float
+) -> Task[None]:
+    """Wait until each of these minions that has a key confirms that it runs no state job."""
+    watch = orphaned_jobs.JobWatch(run)
+
+    def find_problems() -> list[Problem]:
+        run.ensure_step_can_start(step)
+        jobs = [job for each in watch.query(names).values() for job in each.values()]
+        reasons = [f"{job} is still running" for job in jobs]
+        reasons += [f"the minion {name} does not respond" for name in sorted(watch.unresponsive)]
+        return list(map(to_problem, reasons))
+
+    wait = Wait(
+        "the minions to finish their jobs",
+        minion_key.RECONNECT_TIMEOUT_S,
+        orphaned_jobs.MINION_POLL_INTERVAL_S,
+        has_progressed=lambda: bool(watch.jobs) and run.clock.monotonic() < deadline,
+    )
+    notice = WaitNotice(run.progress, run.clock, node.name, step)
+    yield from poll_problems(wait, notice.watch(find_problems), run.clock)
 
 
 def run_orchestration(
@@ -167,7 +391,7 @@ def _run_on_same_boot(
             code="orchestration-failed",
             node=node.name,
             problems=[*problems, *rejections],
-            hint=rejected_pods.build_hint(run.clock.now()) if rejections else hint,
+            hint=deferred.build_hint(run.clock.now()) if rejections else hint,
             cause=key_error.cause if key_error else None,
             job=job,
         )
@@ -189,7 +413,7 @@ def _find_rejected_pods(expansion: Expansion, node: NodeSpec, result: object) ->
         return []
     try:
         if health.is_deployed(run.cluster.kube.node(node.name) or {}):
-            return rejected_pods.find_rejections(run.cluster.kube, node.name, run.clock.now())
+            return deferred.find_rejections(run.cluster.kube, node.name, run.clock.now())
     except UnreachableError as error:
         log.debug("node %s: cannot check for rejected Pods: %s", node.name, error.message)
     return []
@@ -270,7 +494,7 @@ def _recover_from_reboot(expansion: Expansion, node: NodeSpec, step: str) -> Tas
     run.progress(node.name, step, "retrying, because its host has rebooted")
     deadline = run.clock.monotonic() + expansion.settings.deploy_timeout
     # The orchestration may have sent the minion another job since the reboot.
-    idle = master_delays.wait_for_minions(run, node, step, {node.name}, deadline)
+    idle = wait_for_minions(run, node, step, {node.name}, deadline)
     # If the minion is down again, the orchestration repairs it or reports that.
     with suppress(DeadlineError):
         yield from expansion.hosts.run_while_up(node.name, step, idle)
@@ -316,7 +540,7 @@ def _recover_from_master_delay(
 ) -> Task[bool]:
     """Return whether the job should be retried, after waiting for the master and the minion."""
     run = expansion.run
-    recovery = master_delays.recover(expansion, node, step, result, deadline)
+    recovery = recover(expansion, node, step, result, deadline)
     reason = yield from expansion.hosts.run_while_up(node.name, step, recovery)
     if reason:
         run.ensure_step_can_start(step)

@@ -1,11 +1,8 @@
-"""Take back the roles of an unfinished addition that the node does not serve.
-
-A role that it serves stays, because only a removal can safely stop a voter or an API server.
-"""
+"""Add roles to a deployed node, and take them back if that fails."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from functools import partial
 
@@ -13,26 +10,76 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import format_peer_url
 from metalk8s_expand.cluster.nodes import health, manifest, role_files, roles, termination
-from metalk8s_expand.cluster.nodes.cordon import has_claimed_cordon, has_failed_pod_test
+from metalk8s_expand.cluster.nodes.cordon import (
+    has_claimed_cordon,
+    has_failed_pod_test,
+    is_cordoned_by_deployment,
+)
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.workloads.drain_rules import select_pods_to_evict
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.traits import UNLIST_MASTER
+from metalk8s_expand.operations.expansion.diagnosis import NodeDiagnosis, RoleChange
 from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
-from metalk8s_expand.operations.expansion.roles.addition import get_unverified_addition
+from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.learners import Learner
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.registration.blockers import SchedulingChange
 from metalk8s_expand.platform.clock import Task, Wait, retry
-from metalk8s_expand.platform.errors import QuorumError, UnreachableError
-from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels
+from metalk8s_expand.platform.errors import ConflictError, QuorumError, UnreachableError
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels, get_uid
 from metalk8s_expand.platform.messages import Hint, Text, join_hints
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.journal.record import RoleAddition
+from metalk8s_expand.runs.journal.record import JournalRecord, RoleAddition
 
 # The failed deployment may have taken the API down for a while.
 API_TIMEOUT_S = 120.0
+
+
+def label_node(expansion: Expansion, node: NodeSpec) -> None:
+    """Record the roles to add, and then update the Node to match its declaration."""
+    run = expansion.run
+    change = expansion.plans[node.name].role_change
+    node_obj = run.cluster.kube.node(node.name)
+    if node_obj is None:
+        raise ConflictError(
+            "cannot add the roles: its Node was deleted during the run",
+            code="node-deleted",
+            hint=Hint("to add it again: ", node.command()),
+        )
+    earlier = get_unverified_addition(run, node_obj)
+    taints = earlier.previous_taints if earlier else manifest.list_tainted_roles(node_obj)
+    addition = RoleAddition(get_uid(node_obj), change.added, taints, change.needed_repair)
+    run.journal.record_role_addition(node.name, addition)
+    run.lock.check()
+    node_registration.register(
+        run.cluster.kube, node, added_roles=change.added, may_stop=expansion.may_stop
+    )
+
+
+def get_unverified_addition(run: RunContext, node_obj: NodeObject) -> RoleAddition | None:
+    addition = run.journal.record.get_role_addition(node_obj)
+    return addition if addition and not addition.is_verified else None
+
+
+def mark_verified(run: RunContext, name: str) -> None:
+    """Record that the node serves its new roles, so that no later failure takes them back."""
+    addition = run.journal.record.role_additions[name]
+    run.journal.record_role_addition(name, replace(addition, is_verified=True))
+
+
+def forget_verified(run: RunContext, plan: Plan) -> None:
+    """Drop the verified additions of the plan's nodes, whose command has now succeeded."""
+    names = plan.deploying.union(plan.verified_roles)
+    for name, addition in run.journal.record.role_additions.items():
+        if addition.is_verified and name in names:
+            run.journal.forget_role_addition(name)
+
+
+# Take back the roles of an unfinished addition that the node does not serve.
+#
+# A role that it serves stays, because only a removal can safely stop a voter or an API server.
 
 
 def find_served_roles(
@@ -191,3 +238,57 @@ def _record_remaining(run: RunContext, name: str, remaining: RoleAddition) -> No
     run.journal.forget_role_addition(name)
     if not remaining.needed_repair:
         run.journal.clear_unfinished(name)
+
+
+class RolePlanner:
+    """Compares the declared roles of deployed nodes with their labels and the journal."""
+
+    def __init__(
+        self,
+        cluster: ClusterContext,
+        journal: JournalRecord | None,
+        node_objects: Mapping[str, NodeObject],
+    ) -> None:
+        self._cluster = cluster
+        self._node_objects = node_objects
+        self._journal = journal
+
+    def omit_added_roles(self, node: NodeSpec) -> NodeSpec:
+        """Return the node without its new roles, whose absence is no health problem."""
+        added = self._list_added_roles(node)
+        return replace(node, roles=tuple(role for role in node.roles if role not in added))
+
+    def add_role_change(self, node: NodeSpec, condition: NodeDiagnosis) -> NodeDiagnosis:
+        """Return the node's diagnosis, with what the run has to do about its roles."""
+        added = self._list_added_roles(node)
+        addition = self._get_addition(node)
+        if addition and not addition.is_verified:
+            reverted = self._list_reverted_roles(node, addition)
+            change = RoleChange(added, reverted, needed_repair=addition.needed_repair)
+            # Otherwise, the unfinished deployment is the one that was to add the roles.
+            reason = condition.deploy_reason if added or addition.needed_repair else None
+            return replace(condition, role_change=change, deploy_reason=reason)
+        if added:
+            is_cordoned = is_cordoned_by_deployment(self._node_objects[node.name])
+            change = RoleChange(added, needed_repair=is_cordoned or bool(condition.deploy_reason))
+            return replace(condition, role_change=change)
+        if addition:
+            return replace(condition, role_change=RoleChange(verified=addition.roles))
+        return condition
+
+    def _get_addition(self, node: NodeSpec) -> RoleAddition | None:
+        if self._journal is None:
+            return None
+        return self._journal.get_role_addition(self._node_objects[node.name])
+
+    def _list_added_roles(self, node: NodeSpec) -> tuple[str, ...]:
+        missing = health.list_added_roles(node, self._node_objects[node.name])
+        addition = self._get_addition(node)
+        if addition and not addition.is_verified:
+            missing += addition.roles
+        return tuple(role for role in roles.CORE if role in missing and role in node.roles)
+
+    def _list_reverted_roles(self, node: NodeSpec, addition: RoleAddition) -> tuple[str, ...]:
+        undeclared = roles.subtract_core_roles(addition.roles, node.roles)
+        served = find_served_roles(self._cluster, node, self._node_objects[node.name], undeclared)
+        return roles.subtract_core_roles(undeclared, served)

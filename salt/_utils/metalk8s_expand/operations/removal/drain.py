@@ -1,15 +1,15 @@
-"""Cordon and drain a departing node, and predict what would block the drain."""
+"""Cordon and drain a departing node, or release the Pods and volumes of a dead one."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import closing
 
-from metalk8s_expand.cluster.nodes import health
+from metalk8s_expand.cluster.nodes import health, manifest
 from metalk8s_expand.cluster.nodes.cordon import CORDON_ANNOTATION, is_cordoned
 from metalk8s_expand.cluster.nodes.heartbeats import KubeletMonitor
 from metalk8s_expand.cluster.nodes.termination import is_terminating
-from metalk8s_expand.cluster.workloads import blocked_pods
+from metalk8s_expand.cluster.workloads import blocked_pods, drain_rules
 from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod, Cause, compute_grace_left_s
 from metalk8s_expand.cluster.workloads.drain_rules import (
     format_pod_name,
@@ -18,14 +18,15 @@ from metalk8s_expand.cluster.workloads.drain_rules import (
     select_pods_to_evict,
 )
 from metalk8s_expand.cluster.workloads.eviction import Evictions, explain_rejections
-from metalk8s_expand.cluster.workloads.recovery_rules import DISTURBANCE_ANNOTATION
-from metalk8s_expand.operations.removal.drain import api
+from metalk8s_expand.cluster.workloads.recovery_rules import DISTURBANCE_ANNOTATION, Disturbance
+from metalk8s_expand.operations.removal import kube_requests, safety_checks
 from metalk8s_expand.operations.removal.operation import Removal
-from metalk8s_expand.operations.removal.planning.node_plan import NodeRemovalPlan
+from metalk8s_expand.operations.removal.planning.plan import NodeRemovalPlan
 from metalk8s_expand.operations.removal.safety_checks import ensure_not_called_off
 from metalk8s_expand.platform.clock import Clock, Pending, Task, Wait, collect_problems, poll
 from metalk8s_expand.platform.console.formatting import format_count, format_first_names
 from metalk8s_expand.platform.errors import DeadlineError
+from metalk8s_expand.platform.kubernetes import client
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import PodObject, get_uid
 from metalk8s_expand.platform.messages import (
@@ -47,6 +48,9 @@ DETACH_TIMEOUT_S = 90.0
 # Garbage collection would soon do the same, so a slow webhook is not worth waiting for.
 FORCED_EVICTION_TIMEOUT_S = 10.0
 
+# If their eviction fails, the Pods wait for garbage collection, which runs every 20 seconds.
+PODS_TIMEOUT_S = 45.0
+
 
 def cordon_node(removal: Removal) -> str:
     """Cordon the Node, and return a summary for the report.
@@ -60,7 +64,7 @@ def cordon_node(removal: Removal) -> str:
         return NOTHING_TO_DO
     # The record of a drain that the operator has called off must not apply again.
     annotations = {CORDON_ANNOTATION: "true", DISTURBANCE_ANNOTATION: None}
-    api.cordon(kube, removal.name, get_uid(node), annotations)
+    kube_requests.cordon(kube, removal.name, get_uid(node), annotations)
     return "cordoned"
 
 
@@ -204,3 +208,100 @@ def wait_for_volumes(removal: Removal, step: StepName) -> Task[bool]:
         note = f"volumes are still attached to {removal.name} after {DETACH_TIMEOUT_S:.0f} s: "
         removal.batch.notes.append(to_problem(Hint(note, join_hints(error.problems, ", "))))
         return False
+
+
+# Release the Pods and volumes of a dead node, with Kubernetes's non-graceful node shutdown.
+#
+# Without the taint, Kubernetes waits six minutes for the kubelet to unmount a volume. The taint
+# only works while the Node exists, so the removal must not continue before the volumes are
+# detached.
+
+
+def mark_out_of_service(removal: Removal, step: StepName = StepName.OUT_OF_SERVICE) -> Task[str]:
+    """Taint the Node, and wait until its workloads can start elsewhere."""
+    volumes = removal.batch.attachments.read().get(removal.name, [])
+    if step is StepName.OUT_OF_SERVICE:
+        _watch_workloads(removal)
+    limit = client.TimeLimit(safety_checks.CHECK_TIMEOUT_S, removal.run.clock)
+    if not client.retry_on_conflict(lambda: _add_taint(removal), limit):
+        return NOTHING_TO_DO
+    pod_count = yield from _delete_pods(removal, step)
+    summary = f"{format_count(pod_count, 'Pod')} deleted"
+    if (yield from wait_for_volumes(removal, step)) and volumes:
+        summary += f", {format_count(len(volumes), 'volume')} detached"
+    return summary
+
+
+def _watch_workloads(removal: Removal) -> None:
+    """Let the report name the released workloads that do not come back. Nothing waits for them."""
+    run, pods = removal.run, removal.inventory.pods
+    with removal.batch.attempt(f"the check of the workloads of {removal.name}"), run.keep_alive():
+        run.workloads.add_baselines(
+            run.cluster.kube,
+            removal.name,
+            Disturbance(run.clock.now()),
+            pods,
+            run.base_clock,
+            is_dead=True,
+        )
+
+
+def release_leftovers(removal: Removal) -> Task[None]:
+    """Release what the kubelet of a wiped host has not, before the deletion of its Node."""
+    is_wiped = not removal.plan.has_step(StepName.OUT_OF_SERVICE)
+    if is_wiped and removal.inventory.presence.is_deployed and _has_leftovers(removal):
+        yield from mark_out_of_service(removal, StepName.NODE)
+
+
+def _has_leftovers(removal: Removal) -> bool:
+    if _list_workloads(removal):
+        return True
+    # With a working kubelet, the drain has already waited for the volumes that can detach.
+    was_unready = health.find_ready_problems(removal.inventory.node or {})
+    return bool(was_unready and removal.batch.attachments.read().get(removal.name))
+
+
+def _add_taint(removal: Removal) -> bool:
+    """Add the out-of-service taint, and return whether the planned Node still exists."""
+    kube = removal.run.cluster.kube
+    with removal.record_departure():
+        safety_checks.ensure_machine_is_down(removal)
+        node = kube.node(removal.name)
+    if node is None or get_uid(node) != get_uid(removal.inventory.node or {}):
+        return False
+    if patch := manifest.build_out_of_service_patch(node):
+        return kube.merge_patch_node(removal.name, patch) is not None
+    return True
+
+
+def _delete_pods(removal: Removal, step: StepName) -> Task[int]:
+    """Delete the workloads without waiting for garbage collection, and return their number.
+
+    The taint starts their termination, after which no disruption budget blocks an eviction.
+    """
+    run = removal.run
+    deadline = run.clock.monotonic() + PODS_TIMEOUT_S
+    notice = WaitNotice(run.progress, run.clock, removal.name, step)
+    pods = _list_workloads(removal)
+    # A controller may keep binding new Pods to the node.
+    selected = set(map(drain_rules.get_pod_identity, pods))
+    while pods and run.clock.monotonic() < deadline:
+        run.ensure_not_stopped()
+        safety_checks.ensure_safe_to_continue(removal)
+        if (yield from evict_without_grace(removal, pods)):
+            notice.update(f"waiting for Kubernetes to delete {format_count(len(pods), 'Pod')}")
+        yield POLL_INTERVAL_S
+        pods = [
+            pod for pod in _list_workloads(removal) if drain_rules.get_pod_identity(pod) in selected
+        ]
+    if pods:
+        removal.batch.notes.append(describe_unevicted(removal.name, pods))
+    else:
+        removal.batch.released.add(removal.name)
+    return len(selected) - len(pods)
+
+
+def _list_workloads(removal: Removal) -> list[PodObject]:
+    pods = drain_rules.select_pods_to_evict(removal.run.cluster.kube.list_node_pods(removal.name))
+    # A Pod that only waits for its finalizers has been deleted as far as possible.
+    return [pod for pod in pods if pod["metadata"].get("deletionGracePeriodSeconds") != 0]

@@ -1,1 +1,0 @@
-"""The work that replaces the states which a run skips or postpones."""

@@ -1,1 +1,0 @@
-"""Run a node's orchestrations, and watch over them."""
