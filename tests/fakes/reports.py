@@ -15,7 +15,7 @@ REPORT: dict[str, Any] = {
 
 PLAN: dict[str, Any] = {
     "dry_run": True, "digest": "d", "waves": [], "control_plane": [], "workers": [], "unchanged": ["w-1"], "warnings": [],
-    "refusal": None, "retcode": 0,
+    "refusal": None, "retcode": 0, "text": "the plan",
 }  # fmt: skip
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Any
 
 from metalk8s_expand.cluster.config.arguments import parse_all, validate_flags
@@ -46,7 +45,7 @@ def plan(ctx: CommandContext, arguments: Mapping[str, Any]) -> Result:
         ctx.cluster, settings, request, options, ctx.clock, ctx.progress, preflight
     )
     command = build_expand_command(request, options, plan=preview.plan.digest[:SHORT_DIGEST_LENGTH])
-    return ctx.render(partial(render_plan, command=command, verbose=options.verbose), preview.data)
+    return ctx.render(lambda _: render_plan(preview, command, options.verbose), preview.data)
 
 
 def expand(ctx: CommandContext, arguments: Mapping[str, Any]) -> Result:
@@ -103,8 +102,8 @@ class Expand:
 
         def render(command: Command | None) -> list[Block]:
             if command is None:
-                return render_confirmation(preview.data, options.verbose)
-            return render_plan({**preview.data, "dry_run": True}, command, options.verbose)
+                return render_confirmation(preview, options.verbose)
+            return render_plan(preview, command, options.verbose, is_dry_run=True)
 
         return Preview(preview.data, render, preview.error, has_work=not preview.plan.is_empty)
 

@@ -16,5 +16,5 @@ def health(
         lambda: ExpandRequest.parse(nodes, profiles), lambda: validate_flags(probe=probe)
     )
     settings = ctx.settings()
-    data = check_health(ctx.cluster, settings, request.selection, ctx.clock, ctx.progress, probe)
-    return ctx.render(render_health, data)
+    result = check_health(ctx.cluster, settings, request.selection, ctx.clock, ctx.progress, probe)
+    return ctx.render(lambda _: render_health(result), result.data)

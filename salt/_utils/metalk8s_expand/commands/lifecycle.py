@@ -15,11 +15,11 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.hosts import prepared_hosts
 from metalk8s_expand.cluster.workloads.drain_rules import Owner
 from metalk8s_expand.cluster.workloads.recovery_rules import describe_shortage
-from metalk8s_expand.commands.boundary import convert_exception
+from metalk8s_expand.commands.boundary import convert_exception, is_called_by_operator
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.exclusive_run import RunScope, run_exclusively
 from metalk8s_expand.platform import tracebacks
-from metalk8s_expand.platform.console.text import Block
+from metalk8s_expand.platform.console.text import Block, render_text
 from metalk8s_expand.platform.errors import (
     INTERNAL_HINT,
     ExpandError,
@@ -31,13 +31,13 @@ from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.context import RunContext, describe_failure
 from metalk8s_expand.runs.options import RunOptions
 from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH
-from metalk8s_expand.runs.reports import current_notes
 from metalk8s_expand.runs.reports.render import render_report
 from metalk8s_expand.runs.reports.report import (
     ClusterChangeData,
     OperationResult,
     PhaseLog,
     PhaseName,
+    describe_quorum,
 )
 from metalk8s_expand.runs.reports.storage import (
     Attempt,
@@ -102,7 +102,11 @@ def perform(ctx: CommandContext, action: Action) -> Result:
         preview = action.preview(ctx, action.read_settings(ctx))
         retcode = preview.error.retcode if preview.error else preview.data.get("retcode", 0)
         data = {**preview.data, "dry_run": True, "retcode": retcode}
-        return ctx.render(lambda _: preview.render(action.build_command(plan=preview.digest)), data)
+        command = action.build_command(plan=preview.digest)
+        if not is_called_by_operator(ctx.opts):
+            # A state only gets this result, and shows the plan as its comment.
+            data["text"] = render_text(preview.render(command))
+        return ctx.render(lambda _: preview.render(command), data)
     if options.confirm:
         action = _confirm(ctx, action)
     return ctx.render(partial(render_report, confirm=options.confirm), run_and_report(ctx, action))
@@ -199,7 +203,7 @@ def _execute(ctx: CommandContext, action: Action, settings: Settings, run: RunCo
             note = describe_failure("the collection of the cluster's final state", error)
             result = result.with_notes(note)
 
-    result = result.with_notes(*current_notes.describe_quorum(result.report, cluster))
+    result = result.with_notes(*describe_quorum(result.report, cluster))
     report = replace(result.report, elapsed=run.progress.elapsed())
     data = {
         **report.as_dict(),

@@ -13,10 +13,11 @@ from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.exclusive_run import RunScope
 from metalk8s_expand.commands.expand import Expand
 from metalk8s_expand.commands.lifecycle import Preview, perform
-from metalk8s_expand.operations.expansion.planning.plan import PreviewData
+from metalk8s_expand.operations.expansion.planning.plan import ExpansionPreview, Plan, PreviewData
 from metalk8s_expand.operations.expansion.planning.preview import serialize_preview
 from metalk8s_expand.operations.expansion.request import ExpandOptions, ExpandRequest
 from metalk8s_expand.operations.preflight import hosts as preflight_hosts
+from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.operations.preparation import planner, workflow
 from metalk8s_expand.operations.preparation.planner import render_plan
 from metalk8s_expand.platform.errors import ExpandError
@@ -68,6 +69,8 @@ class Prepare(Expand):
             )
             data = serialize_preview(plan, settings, request, plan.warnings)
             approvals.save(ctx.opts, plan.kind, data)
+            checked: Plan = plan
+            hosts = PreflightResult()
             if options.dry_run:
                 hosts = preflight_hosts.run_host_preflight(
                     cluster, plan.hosts_to_check, settings, ctx.clock, ctx.progress, snapshot
@@ -81,4 +84,5 @@ class Prepare(Expand):
                 data["retcode"] = checked.retcode
         error = next(filter(None, errors), None)
         data["refusal"] = error.as_dict() if error else None
-        return Preview(data, partial(render_plan, data), error, has_work=bool(data["waves"]))
+        render = partial(render_plan, ExpansionPreview(checked, data, error, plan.warnings, hosts))
+        return Preview(data, render, error, has_work=bool(checked.waves))

@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, cast
+from typing import Any
 
 from metalk8s_expand.commands.boundary import FailedStateResult, StateResult
-from metalk8s_expand.operations.expansion.planning.plan import PreviewData
-from metalk8s_expand.operations.expansion.planning.render import render_plan
 from metalk8s_expand.operations.expansion.steps import EXPANSION_STEPS
 from metalk8s_expand.platform.console.text import render_text
-from metalk8s_expand.platform.messages import build_command
-from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH
 from metalk8s_expand.runs.reports.render import render_report
 
 # The other steps only run checks, so Salt should not report them as changes.
@@ -29,7 +25,7 @@ def build_state_result(name: str, runner_result: object) -> StateResult:
             )
             return FailedStateResult(**_build_failure(name, str(text)), error=error)
         if runner_result.get("dry_run"):
-            return _convert_preview(name, cast(PreviewData, runner_result))
+            return _convert_preview(name, runner_result)
         if "nodes" in runner_result:
             return _convert_report(name, runner_result)
     quoted = str(runner_result)[:MAX_QUOTED_RESULT_LENGTH]
@@ -40,10 +36,8 @@ def _build_failure(name: str, comment: str) -> StateResult:
     return {"name": name, "result": False, "changes": {}, "comment": comment}
 
 
-def _convert_preview(name: str, plan: PreviewData) -> StateResult:
-    nodes = ",".join(plan.get("asked") or ()) or None
-    command = build_command("expand", plan=plan["digest"][:SHORT_DIGEST_LENGTH], nodes=nodes)
-    comment = render_text(render_plan(plan, command))
+def _convert_preview(name: str, plan: Mapping[str, Any]) -> StateResult:
+    comment = plan["text"]
     if plan["refusal"]:
         return _build_failure(name, comment)
     changes: dict[str, list[str]] = {}

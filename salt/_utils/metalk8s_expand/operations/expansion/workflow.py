@@ -319,7 +319,7 @@ def list_host_warnings(hosts: PreflightResult) -> list[Problem]:
     warnings: list[Problem] = [
         finding.as_problem for finding in hosts.findings if finding.severity == Severity.WARNING
     ]
-    return warnings + format_unknown_checks([finding.as_dict() for finding in hosts.findings])
+    return warnings + format_unknown_checks(hosts.findings)
 
 
 def select_nodes_to_change(expansion: Expansion, plan: Plan) -> Plan:

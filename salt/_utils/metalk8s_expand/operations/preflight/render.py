@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import cast
 
-from metalk8s_expand.operations.preflight.checks.context import HostFacts, Severity
+from metalk8s_expand.operations.preflight.checks.context import Severity
 from metalk8s_expand.operations.preflight.findings import (
     Finding,
-    FindingData,
-    PreflightData,
     PreflightResult,
     ReachableHostData,
     ScannedHostData,
@@ -19,7 +16,6 @@ from metalk8s_expand.platform.console.messages import (
     group_by_cause,
     group_messages,
     group_rows,
-    list_problems,
     render_next_steps,
     render_warnings,
 )
@@ -33,14 +29,7 @@ from metalk8s_expand.platform.console.text import (
     render_text,
 )
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.messages import (
-    Hint,
-    Problem,
-    join_hints,
-    label_with_node,
-    load_hint,
-    to_problem,
-)
+from metalk8s_expand.platform.messages import Hint, Problem, join_hints, label_with_node, to_problem
 from metalk8s_expand.platform.ssh.failures import PRINT_FINGERPRINTS
 
 MAX_NODES_PER_LINE = 5
@@ -54,9 +43,7 @@ NOT_VERIFIED = (
 VERIFIED = "Put each line below in the pillar, replacing the node's entry if it has one."
 
 
-def render_preflight(result: PreflightResult | PreflightData) -> list[Block]:
-    if not isinstance(result, PreflightResult):
-        result = _load_result(result)
+def render_preflight(result: PreflightResult) -> list[Block]:
     findings = result.findings
     blocks = [_render_summary(result), *render_unreachable(result.unreachable)]
     entries = _render_findings(findings, Severity.ERROR)
@@ -68,28 +55,6 @@ def render_preflight(result: PreflightResult | PreflightData) -> list[Block]:
         heading = build_paragraph(Segment("Could not be checked:", "title"))
         blocks.append(Block(heading, entries=unknown, noun="checks"))
     return blocks
-
-
-def _load_result(data: PreflightData) -> PreflightResult:
-    """Load the result that the JSON form of a plan contains. It has no facts."""
-    unreachable = {
-        name: ExpandError(
-            error["message"],
-            problems=list_problems(error),
-            hint=load_hint(error["hint"], error["commands"]),
-            log=load_hint(error["log"], error["commands"]),
-            job=error["job"],
-        )
-        for name, error in data["unreachable"].items()
-    }
-    facts = {name: cast("HostFacts", {}) for name in data["hosts"]}
-    return PreflightResult(facts, unreachable, tuple(map(_load_finding, data["findings"])))
-
-
-def _load_finding(data: FindingData) -> Finding:
-    hint = load_hint(data["remedy"], data["commands"])
-    texts = (data["node"], data["check"], data["found"], data["wanted"])
-    return Finding(*texts, hint, Severity(data["severity"]), data["code"])
 
 
 def _render_summary(result: PreflightResult) -> Block:
@@ -117,11 +82,10 @@ def _render_summary(result: PreflightResult) -> Block:
     return build_text_block(*segments)
 
 
-def format_unknown_checks(findings: Iterable[Finding | FindingData]) -> list[Problem]:
+def format_unknown_checks(findings: Iterable[Finding]) -> list[Problem]:
     """Return one line per check with an unknown result, naming its nodes and the first reason."""
     findings_by_check: dict[str, list[Finding]] = {}
-    for each in findings:
-        finding = each if isinstance(each, Finding) else _load_finding(each)
+    for finding in findings:
         if finding.severity == Severity.UNKNOWN:
             findings_by_check.setdefault(finding.check, []).append(finding)
     lines = []
@@ -154,13 +118,12 @@ def render_unreachable(errors: Mapping[str, ExpandError]) -> list[Block]:
         first = errors[names[0]]
         headline = build_paragraph(Segment(label, "title"), f": {first.message}", indent=2)
         details = [build_paragraph(Hint(problem), indent=4) for problem in first.problems]
-        entries.append((headline, *details, *render_next_steps(first.as_dict(), indent=4)))
+        entries.append((headline, *details, *render_next_steps(first, indent=4)))
     heading = build_paragraph(Segment("Unreachable:", "bad"))
     return [Block(heading, entries=tuple(entries), noun="causes")]
 
 
 def _render_findings(findings: Iterable[Finding], severity: Severity) -> list[Entry]:
-
     def get_node_and_cause(finding: Finding) -> tuple[str, str]:
         cause = (finding.check, finding.found, finding.wanted, finding.hint)
         return finding.node, "\n".join(map(str, cause))

@@ -12,10 +12,9 @@ from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.deployments.interface.traits import Adjustments
 from metalk8s_expand.operations.expansion.planning import planner
 from metalk8s_expand.operations.expansion.planning.plan import (
+    ExpansionPreview,
     NodePlan,
-    NodePlanData,
     Plan,
-    PreviewData,
     WaveData,
 )
 from metalk8s_expand.operations.expansion.planning.preview import select_nodes
@@ -28,15 +27,7 @@ from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.console.messages import group_rows, render_warnings
 from metalk8s_expand.platform.console.text import Block, Segment, build_text_block
-from metalk8s_expand.platform.messages import (
-    Command,
-    Hint,
-    Problem,
-    build_command,
-    load_hint,
-    load_problems,
-    to_problem,
-)
+from metalk8s_expand.platform.messages import Command, Hint, Problem, build_command
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.plans import Refuse
@@ -167,51 +158,47 @@ def _describe_used_host(name: str, evidence: str) -> Problem:
     return Problem("host-not-new", message, name, f"{name} ")
 
 
-def render_plan(plan: PreviewData, apply_command: Command | None) -> list[Block]:
+def render_plan(preview: ExpansionPreview, apply_command: Command | None) -> list[Block]:
     """Render a dry run, or, without a command that applies it, the plan for the prompt."""
     if apply_command is None:
-        return _render_hosts(plan)
-    error = plan.get("refusal")
-    blocks = render_refusal(plan, "prepare") + _render_hosts(plan)
+        return _render_hosts(preview)
+    blocks = render_refusal(preview, "prepare") + _render_hosts(preview)
     blocks.append(build_text_block("Dry run: nothing was changed.", joined=True))
-    if plan["waves"] and not error:
+    if preview.plan.waves and not preview.error:
         blocks.append(
             build_text_block(Segment("To apply it: ", "title"), apply_command, joined=True)
         )
     return blocks
 
 
-def _render_hosts(plan: PreviewData) -> list[Block]:
-    nodes = [*plan["control_plane"], *plan["workers"]]
+def _render_hosts(preview: ExpansionPreview) -> list[Block]:
+    plan = preview.plan
+    nodes = [*plan.control_plane, *plan.workers]
     if not nodes:
         return [build_text_block("Nothing to do: every selected host is prepared or deployed.")]
-    hosts = [node for node in nodes if node["steps"]]
-    blockers = [
-        to_problem(load_hint(node["refused"], node["commands"]))
-        for node in nodes
-        if node["refused"]
-    ]
+    hosts = [node for node in nodes if node.steps]
+    blockers = [node.blocker for node in nodes if node.blocker]
     blocks = []
     summary = f"{format_count(len(hosts), 'host')} to prepare"
     if hosts:
         blocks.append(_render_table(hosts))
         # If all hosts are refused, the error lists them.
         blocks += render_warnings(blockers, Segment("REFUSED: ", "bad"))
-        summary += f" (up to {plan['waves'][0]['at_once']} at a time)"
-    blocks += render_warnings(load_problems(plan["warnings"], plan["warning_details"]))
-    if "preflight" in plan and plan["preflight"]["hosts"]:
-        blocks += render_preflight(plan["preflight"])
-    summary += f", {len(plan['unchanged'])} unchanged"
+        summary += f" (up to {plan.max_parallel} at a time)"
+    blocks += render_warnings(preview.warnings)
+    if preview.hosts.outcomes:
+        blocks += render_preflight(preview.hosts)
+    summary += f", {len(plan.unchanged)} unchanged"
     if blockers:
         summary += f", {len(blockers)} refused"
     summary += ". The cluster does not change."
     return [*blocks, build_text_block(Segment("Plan: ", "title"), summary)]
 
 
-def _render_table(hosts: Sequence[NodePlanData]) -> Block:
-    def describe(host: NodePlanData) -> tuple[str, str, str]:
-        return ", ".join(host["roles"]), host["version"], host["steps"][-1]["reason"]
+def _render_table(hosts: Sequence[NodePlan]) -> Block:
+    def describe(host: NodePlan) -> tuple[str, str, str]:
+        return ", ".join(host.node.roles), host.node.version, str(host.steps[-1].reason)
 
-    groups = group_rows(hosts, lambda host: (host["node"], describe(host)))
+    groups = group_rows(hosts, lambda host: (host.name, describe(host)))
     rows = tuple((label, *describe(group[0])) for label, group in groups)
     return Block(header=TABLE_HEADER, rows=rows, noun="rows")

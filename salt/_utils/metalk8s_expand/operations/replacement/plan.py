@@ -14,7 +14,7 @@ from metalk8s_expand.cluster.nodes import manifest, roles
 from metalk8s_expand.cluster.nodes.manifest import OwnedFields
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.cluster.workloads.loss_rules import Loss, LossCode, format_name
-from metalk8s_expand.operations.expansion.planning.plan import ExpansionPreview, Plan, PreviewData
+from metalk8s_expand.operations.expansion.planning.plan import ExpansionPreview, Plan
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
 from metalk8s_expand.operations.removal.request import RemovalOptions
 from metalk8s_expand.operations.replacement.rules import Observation, Order
@@ -198,14 +198,9 @@ class ReplacementPlan(BasePlan):
     kind: ClassVar[str] = "replacement"
 
     @property
-    def expansion(self) -> PreviewData:
-        return self.addition.data
-
-    @property
     def has_work(self) -> bool:
-        return self.removal.has_work or bool(
-            self.expansion["waves"] or self.expansion["pending_work"]
-        )
+        addition = self.addition.plan
+        return self.removal.has_work or bool(addition.waves or addition.deferred_work)
 
     @property
     def preview_command(self) -> Command:
@@ -311,7 +306,7 @@ class ReplacementPlan(BasePlan):
         return {
             **self.summarize(),
             "removal": self.removal.as_dict(),
-            "expansion": self.expansion,
+            "expansion": self.addition.data,
             "warnings": serialize_texts(self.warnings),
             "warning_details": serialize_details(self.warnings),
             "refusal": self.rejection.as_dict() if self.rejection else None,

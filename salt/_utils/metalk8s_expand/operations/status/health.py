@@ -53,7 +53,7 @@ from metalk8s_expand.operations.status.reader import (
     read_overview,
     read_proxies,
 )
-from metalk8s_expand.operations.status.schema import HealthData
+from metalk8s_expand.operations.status.schema import Health, HealthData
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.formatting import MAX_FIRST_NAMES, format_first_names
 from metalk8s_expand.platform.documentation import locate_document
@@ -92,7 +92,7 @@ def check_health(
     clock: Clock,
     progress: Progress,
     probe: bool,
-) -> HealthData:
+) -> Health:
     """Check the cluster and the selected nodes against the pillar. ``probe`` adds the Pod test."""
     heartbeats = watch_heartbeats(cluster.kube)
     observed = read_nodes(cluster)
@@ -178,8 +178,10 @@ def check_health(
     if problems := list(dict.fromkeys(problems)):
         missing = [each.name for each in selected if each.name not in observed]
         hint = _build_hint(settings, advice, certificates, missing, len(problems))
-        _add_error(cluster, data, problems, hint)
-    return data
+        error = _build_error(cluster, problems, hint)
+        data |= {"retcode": error.retcode, "error": error.as_dict()}
+        return Health(data, error, warnings, untested)
+    return Health(data, None, warnings, untested)
 
 
 @dataclass(frozen=True)
@@ -355,9 +357,7 @@ def _is_about_kubelet(problem: Problem) -> bool:
     return problem.code in (*verification.KUBELET_CODES, "kubelet-unreachable")
 
 
-def _add_error(
-    cluster: ClusterContext, data: HealthData, problems: Sequence[Problem], hint: Text
-) -> None:
+def _build_error(cluster: ClusterContext, problems: Sequence[Problem], hint: Text) -> DeployError:
     error = DeployError(
         "the cluster is unhealthy or does not match its declaration",
         code="cluster-unhealthy",
@@ -367,8 +367,7 @@ def _add_error(
     )
     with hide_logs_from_terminal(cluster.opts):
         log.error("health: %s", error)
-    data["retcode"] = error.retcode
-    data["error"] = error.as_dict()
+    return error
 
 
 def _resolve_names(

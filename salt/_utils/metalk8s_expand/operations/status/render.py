@@ -15,7 +15,7 @@ from metalk8s_expand.operations.status.schema import (
     ConfigurationData,
     DnsSummary,
     EtcdSummary,
-    HealthData,
+    Health,
     LockSummary,
     NodesSummary,
     NodeState,
@@ -107,8 +107,8 @@ def render_status(
     return blocks + render_warnings(warnings)
 
 
-def render_health(data: HealthData) -> list[Block]:
-    """Render the result of ``health``. The overall outcome comes last."""
+def render_health(health: Health) -> list[Block]:
+    data = health.data
     blocks = [render_overview(data["overview"])]
     if data["certificates"]:
         blocks.append(_render_certificates(data["certificates"]))
@@ -119,12 +119,11 @@ def render_health(data: HealthData) -> list[Block]:
             )
         )
     blocks.append(render_history(data["history"]))
-    blocks += render_warnings(load_problems(data["warnings"], data["warning_details"]))
-    if "error" in data:
-        return blocks + render_error(data["error"])
+    blocks += render_warnings(health.warnings)
+    if health.error:
+        return blocks + render_error(health.error)
 
-    untested = load_problems(data["untested"], data["untested_details"])
-    blocks += render_warnings(untested, Segment("Not tested: ", "warn"))
+    blocks += render_warnings(health.untested, Segment("Not tested: ", "warn"))
     scope = format_count(data["nodes"], "declared node")
     if data["checked"] < data["nodes"]:
         scope = f"checked {data['checked']} of {scope}"

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TypedDict
+from collections.abc import Sequence
+from typing import NamedTuple, TypedDict
 
 from metalk8s_expand.cluster.certificates.expiry import ExpirySummary
 from metalk8s_expand.cluster.config.cluster_values import SourcedValueData
@@ -10,8 +11,8 @@ from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.deployments.interface.traits import SaltenvData
 from metalk8s_expand.operations.queue.rules import RequestData
 from metalk8s_expand.platform.enums import StrEnum
-from metalk8s_expand.platform.errors import ErrorData
-from metalk8s_expand.platform.messages import ProblemData
+from metalk8s_expand.platform.errors import ErrorData, ExpandError
+from metalk8s_expand.platform.messages import Problem, ProblemData
 from metalk8s_expand.runs.reports.render import HistoryEntry
 from metalk8s_expand.runs.reports.report import MemberData
 
@@ -209,3 +210,12 @@ class HealthData(FailureFields):
     # By node name.
     certificates: dict[str, ExpirySummary]
     history: list[HistoryEntry]
+
+
+class Health(NamedTuple):
+    """The result of ``health``, and the messages in it as they were before their serialization."""
+
+    data: HealthData
+    error: ExpandError | None
+    warnings: Sequence[Problem]
+    untested: Sequence[Problem]

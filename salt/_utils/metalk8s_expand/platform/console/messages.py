@@ -181,7 +181,7 @@ def load_error(data: Mapping[str, Any]) -> LoadedError:
     return LoadedError(
         load_hint(data.get("message") or data.get("text"), commands),
         data.get("node"),
-        list_problems(data),
+        _load_problems(data),
         load_hint(data.get("hint"), commands),
         data.get("job"),
         load_hint(data.get("log"), commands),
@@ -189,7 +189,7 @@ def load_error(data: Mapping[str, Any]) -> LoadedError:
     )
 
 
-def list_problems(data: Mapping[str, Any]) -> list[Problem]:
+def _load_problems(data: Mapping[str, Any]) -> list[Problem]:
     """Load the problems of an error, each of which is a string or an invalid field."""
     lines = []
     for each in data.get("problems") or ():
@@ -202,13 +202,11 @@ def list_problems(data: Mapping[str, Any]) -> list[Problem]:
 
 
 def render_error(
-    error: ExpandError | LoadedError | Mapping[str, Any], title: str = "Error"
+    error: ExpandError | LoadedError, title: str = "Error", lists_problems: bool = True
 ) -> list[Block]:
-    if isinstance(error, Mapping):
-        error = load_error(error)
     node = f"node {error.node}: " if error.node else ""
     blocks = [build_text_block(Segment(f"{title}: ", "bad"), node, error.headline)]
-    if error.problems:
+    if error.problems and lists_problems:
         problems = build_list_block(None, group_messages(error.problems), "problems")
         blocks.append(replace(problems, joined=True))
     if next_steps := render_next_steps(error):
@@ -216,11 +214,7 @@ def render_error(
     return blocks
 
 
-def render_next_steps(
-    error: ExpandError | LoadedError | Mapping[str, Any], indent: int = 2
-) -> tuple[Paragraph, ...]:
-    if isinstance(error, Mapping):
-        error = load_error(error)
+def render_next_steps(error: ExpandError | LoadedError, indent: int = 2) -> tuple[Paragraph, ...]:
     lines = (("do next:", error.hint), ("job:", error.job), ("log:", error.log))
     return tuple(
         build_paragraph(Segment(label, "title"), " ", text, indent=indent)

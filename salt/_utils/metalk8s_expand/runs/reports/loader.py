@@ -19,8 +19,7 @@ from metalk8s_expand.platform.messages import (
     load_problems,
     to_problem,
 )
-from metalk8s_expand.runs.reports.current_notes import settle_predictions
-from metalk8s_expand.runs.reports.report import PHASE_LABELS, ClusterStateData
+from metalk8s_expand.runs.reports.report import ANNOUNCEMENT_CODES, PHASE_LABELS, ClusterStateData
 from metalk8s_expand.runs.steps import StepName
 
 # How release 0.1.0 began a message about a node: "node w-1: ", "w-1: " or "w-1 is ".
@@ -146,7 +145,7 @@ def load_report(stored: Mapping[str, Any]) -> LoadedReport:
         ],
         before=cluster.get("before"),
         after=cluster.get("after"),
-        notes=settle_predictions(load_problems(data["notes"], data["note_details"]), data),
+        notes=_load_notes(data),
         untested=load_problems(data.get("untested", ()), data.get("untested_details")),
         follow_up=[
             (task["nodes"], load_hint(task["message"], task.get("commands")))
@@ -265,3 +264,13 @@ def _align_states(states: list[Span], step: Span) -> tuple[Span, ...]:
         aligned.append(state._replace(start=start, elapsed=state.elapsed * scale))
         start = aligned[-1].end
     return tuple(aligned)
+
+
+def _load_notes(data: Mapping[str, Any]) -> list[Problem]:
+    """Leave out the plan's announcements, and what the follow-up work repeats."""
+    tasks = {(task["code"], node) for task in data.get("follow_up", ()) for node in task["nodes"]}
+    return [
+        note
+        for note in load_problems(data["notes"], data["note_details"])
+        if note.code not in ANNOUNCEMENT_CODES and (note.code, note.node) not in tasks
+    ]

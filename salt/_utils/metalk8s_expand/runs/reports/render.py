@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any, TypedDict
 
 from metalk8s_expand.cluster.etcd.snapshot_policy import format_size
-from metalk8s_expand.cluster.workloads.loss_rules import Loss, LossData, describe_losses, load_loss
+from metalk8s_expand.cluster.workloads.loss_rules import Loss, describe_losses
 from metalk8s_expand.platform.console.formatting import format_count, format_duration, format_names
 from metalk8s_expand.platform.console.messages import (
     LoadedError,
@@ -113,10 +113,9 @@ def render_evidence(report: LoadedReport) -> list[Block]:
     return blocks
 
 
-def render_losses(losses: Iterable[Loss | LossData]) -> list[Block]:
+def render_losses(losses: Iterable[Loss]) -> list[Block]:
     """Render the accepted losses of a plan or a report."""
-    rows = describe_losses(loss if isinstance(loss, Loss) else load_loss(loss) for loss in losses)
-    return _render_list(Segment("Accepted losses:", "warn"), rows)
+    return _render_list(Segment("Accepted losses:", "warn"), describe_losses(losses))
 
 
 def label_outcome(ok: bool, retcode: int | None) -> Segment:

@@ -24,13 +24,22 @@ from metalk8s_expand.platform.messages import (
     serialize_commands,
     serialize_details,
     serialize_texts,
+    to_problem,
 )
 from metalk8s_expand.platform.sanitize import sanitize_json
+from metalk8s_expand.runs.steps import StepName
 
 UNCHANGED_CODE = "node-unchanged"
 
 
 READY = "ready"
+
+DEAD_PEERS_CODE = "dead-bgp-peers"
+PROXY_RESTART_CODE = "api-proxies-restart"
+FINALIZERS_CODE = "node-has-finalizers"
+VIRTUAL_IPS_CODE = "virtual-ips-move"
+# These announce what the run is about to do or wait for, so a printed report omits them.
+ANNOUNCEMENT_CODES = (DEAD_PEERS_CODE, PROXY_RESTART_CODE, FINALIZERS_CODE, VIRTUAL_IPS_CODE)
 
 
 class FollowUpData(TypedDict):
@@ -393,3 +402,16 @@ class OperationResult:
         return replace(
             self, report=replace(self.report, ok=False, retcode=error.retcode, error=error)
         )
+
+
+def describe_quorum(report: Report, cluster: ClusterChangeData) -> list[Problem]:
+    """Return a note if a run has removed a member, and ends with fewer voters or an even number."""
+    before, after = count_voters(cluster["before"]), count_voters(cluster["after"])
+    steps = {step.name for node in report.nodes for step in node.steps if step.ok}
+    has_kept_size = 0 < before <= after
+    if StepName.MEMBER not in steps or not after or (has_kept_size and after % 2 == 1):
+        return []
+    voters = format_count(after, "voter")
+    return [
+        to_problem(f"etcd now has {voters}, and needs {quorum.compute_quorum(after)} for a quorum")
+    ]

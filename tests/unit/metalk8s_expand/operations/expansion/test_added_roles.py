@@ -12,7 +12,7 @@ from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.metalk8s import references, releases
 from metalk8s_expand.platform.errors import QuorumError
 from metalk8s_expand.platform.messages import to_problem
-from metalk8s_expand.runs.reports import current_notes
+from metalk8s_expand.runs.reports.report import PROXY_RESTART_CODE
 from tests.fakes.orchestrations import SUCCESS
 from tests.results import read_deployment
 from tests.simulation.jobs import Behavior
@@ -122,7 +122,7 @@ def test_worker_becomes_a_control_plane_node(cluster):
     plan = cluster.plan("w-1", redeploy=True)
     node_plan = read_deployment(plan, "w-1")
     assert (node_plan["problems"], node_plan["adjustments"]["etcd_join"]) == ([], "learner")
-    assert current_notes.PROXY_RESTART_CODE in list_codes(plan)
+    assert PROXY_RESTART_CODE in list_codes(plan)
 
     assert cluster.expand(plan=plan["digest"])["retcode"] == 0
 

@@ -24,7 +24,7 @@ from metalk8s_expand.platform.kubernetes.objects import format_micro_time
 from metalk8s_expand.platform.salt import orchestrations
 from metalk8s_expand.platform.salt.salt_ssh import SaltSsh
 from metalk8s_expand.runs.journal.record import DepartedHost
-from metalk8s_expand.runs.reports.current_notes import PROXY_RESTART_CODE
+from metalk8s_expand.runs.reports.report import PROXY_RESTART_CODE
 from tests.fakes import journal
 from tests.fakes.clock import FakeClock
 from tests.fakes.etcd_members import voter

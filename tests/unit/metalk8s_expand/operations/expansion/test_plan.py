@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import json
-from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -23,8 +22,9 @@ from metalk8s_expand.operations.expansion.planning.builder import (
     build_node_plan,
     build_plan,
 )
-from metalk8s_expand.operations.expansion.planning.plan import Plan
+from metalk8s_expand.operations.expansion.planning.plan import ExpansionPreview, Plan
 from metalk8s_expand.operations.expansion.planning.render import render_plan
+from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.platform.console.text import render_text
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.messages import build_command, serialize_texts, to_problem
@@ -197,10 +197,10 @@ def test_plan_of_deployed_nodes_is_empty() -> None:
     assert plan.unchanged == tuple(DECLARED)
 
 
-def shown(data: Mapping[str, Any]) -> str:
-    """Return the text of a plan in a wide terminal, where no line wraps."""
-    command = build_command("expand", plan=data["digest"])
-    return render_text(render_plan({**data, "refusal": None}, command), 200)
+def shown(plan: Plan, width: int = 200) -> str:
+    """Return the text of a plan, by default in a terminal so wide that no line wraps."""
+    preview = ExpansionPreview(plan, plan.as_dict(), None, (), PreflightResult())
+    return render_text(render_plan(preview, build_command("expand", plan=plan.digest)), width)
 
 
 def test_problems_of_a_node_are_shown_and_do_not_change_the_digest() -> None:
@@ -211,7 +211,7 @@ def test_problems_of_a_node_are_shown_and_do_not_change_the_digest() -> None:
     )
     second = build_plan(declared(), observed, ["w-1"], {"w-1": other})
     assert first.workers[0].problems == ILL.problems
-    assert f"problem: {ILL.problems[0]}" in shown(first.as_dict())
+    assert f"problem: {ILL.problems[0]}" in shown(first)
     assert first.digest == second.digest
     assert second.differences(first.as_dict()) == []
 
@@ -317,7 +317,7 @@ def test_plan_text_has_digest_refusals_and_changes() -> None:
     observed = {"w-1": ready(node("w-1", "worker")), "w-2": ready(DECLARED["w-2"])}
     planned = build_plan(declared(), observed, conditions={"w-2": HEALTHY})
     found = json.loads(json.dumps(planned.as_dict()))
-    text = shown(found)
+    text = shown(planned)
     assert found["unchanged"] == ["w-2"]
     for expected in (
         "REFUSED: w-1 is deployed",
@@ -336,13 +336,13 @@ def test_text_of_plan_for_5000_nodes_fits_on_one_screen() -> None:
         for number in range(1, 5001)
     }
     plan = build_plan(settings.parse({"defaults": {"version": "2"}, "nodes": nodes}), {})
-    lines = render_text(render_plan({**plan.as_dict(), "refusal": None})).splitlines()
+    lines = shown(plan, 80).splitlines()
     assert len(lines) <= 24
     assert "  workers, up to 10 at a time: w-[1-5000]" in lines
 
 
 def test_text_of_empty_plan_has_no_steps() -> None:
-    assert "Nothing to do" in shown(Plan().as_dict())
+    assert "Nothing to do" in shown(Plan())
 
 
 def test_text_of_plan_shows_unusual_port() -> None:
@@ -352,14 +352,14 @@ def test_text_of_plan_shows_unusual_port() -> None:
         "w-6": {"profile": "worker", "address": "192.0.2.6", "ssh": {"port": 22}},
     }
     plan = build_plan(settings.parse({"defaults": {"version": "2"}, "nodes": nodes}), {})
-    text = shown(plan.as_dict())
+    text = shown(plan)
     assert "w-5   worker   192.0.2.5 port 18  + add" in text
     assert "w-6   worker   192.0.2.6          + add" in text
 
 
 def test_text_of_plan_shows_old_and_new_values() -> None:
     old = node("w-1", "infra", ssh=SshSpec("192.0.2.9", port=2222))
-    text = shown(build_plan(declared(), {"w-1": ready(old)}, ["w-1"], {"w-1": HEALTHY}).as_dict())
+    text = shown(build_plan(declared(), {"w-1": ready(old)}, ["w-1"], {"w-1": HEALTHY}))
     assert (
         "~ metadata.annotations[metalk8s.scality.com/ssh-host]: '192.0.2.9' -> '192.0.2.1'" in text
     )

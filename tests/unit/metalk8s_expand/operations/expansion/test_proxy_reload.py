@@ -7,8 +7,6 @@ import pytest
 
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from metalk8s_expand.deployments.metalk8s import proxies, proxy_reload
-from metalk8s_expand.operations.expansion.planning.render import render_plan
-from metalk8s_expand.platform.console.text import render_text
 from tests.fakes.nginx_proxies import NEEDS_RESTART, describe_proxy
 from tests.simulation.machines import MINION
 from tests.unit.metalk8s_expand.operations.expansion.test_proxy_update import (
@@ -217,4 +215,4 @@ def test_minion_without_the_module_is_synced_first(cluster, sync, events):
 @pytest.mark.parametrize(("name", "is_announced"), [("cp-1", True), ("w-1", False)])
 def test_plan_announces_the_reloads_for_a_master(metalk8s, name, is_announced):
     metalk8s.declare(name)
-    assert ("API proxies" in render_text(render_plan(metalk8s.plan()), 100)) is is_announced
+    assert ("API proxies" in metalk8s.expand(dry_run=True)["text"]) is is_announced

@@ -107,7 +107,7 @@ def test_canary_check_is_a_phase_before_and_after_the_first_node(metalk8s):
     assert [phase["name"] for phase in metalk8s.expand()["phases"]].count("canary") == 2
 
 
-def test_predictions_stay_in_the_json_and_are_not_rendered(metalk8s):
+def test_announcements_stay_in_the_json_and_are_not_rendered(metalk8s):
     metalk8s.minions.can_reload_proxy = lambda name: False
     metalk8s.declare("cp-1")
 
@@ -115,9 +115,8 @@ def test_predictions_stay_in_the_json_and_are_not_rendered(metalk8s):
 
     text = render_text(render_report(report), 1000)
     notes = {note["code"]: note["message"] for note in report["note_details"]}
-    assert notes["etcd-even-members"] not in text
     assert notes["api-proxies-restart"] not in text
-    assert "etcd has 2 members" in text
+    assert notes["etcd-even-members"] in text
 
 
 class TestFollowUp:

@@ -61,8 +61,7 @@ def test_dry_run_with_steps_has_no_result_and_lists_changes() -> None:
         }
     )
     assert (result, changes) == (None, {"w-2": ["register", "deploy", "uncordon"]})
-    assert "Dry run: nothing was changed." in comment
-    assert "would fail" not in comment
+    assert comment == PLAN["text"]
 
 
 def test_dry_run_without_steps_succeeds() -> None:
@@ -74,9 +73,7 @@ def test_dry_run_with_refusal_fails() -> None:
     answer = {**PLAN, "workers": [planned("w-2", "register")], "refusal": refusal, "retcode": 4}
     result, changes, comment = state(answer)
     assert (result, changes) == (False, {})
-    assert comment.startswith("expand would fail (exit code 4): not every host can be reached")
-    assert "Dry run: nothing was changed." in comment
-    assert "To apply it" not in comment
+    assert comment == PLAN["text"]
 
 
 @pytest.mark.parametrize("error", [{"text": "locked", "message": "m"}, "locked"])

@@ -21,7 +21,6 @@ def data(*findings, **unreachable):
 
 
 def render(result, height=MAX_HEIGHT):
-    assert render_text(render_preflight(result.as_dict())) == render_text(render_preflight(result))
     return render_text(render_preflight(result), height=height)
 
 

@@ -22,7 +22,7 @@ from metalk8s_expand.runs import unfinished_removals
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import JournalRecord
 from metalk8s_expand.runs.plans import RESTART_PROXIES, UPDATE_PROXIES
-from metalk8s_expand.runs.reports.current_notes import PROXY_RESTART_CODE
+from metalk8s_expand.runs.reports.report import PROXY_RESTART_CODE
 from metalk8s_expand.runs.steps import StepName
 
 

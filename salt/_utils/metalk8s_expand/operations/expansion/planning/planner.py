@@ -31,7 +31,10 @@ from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
 )
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.expansion.planning.repair_rules import LastDeployment
-from metalk8s_expand.operations.expansion.planning.warnings import find, list_warnings
+from metalk8s_expand.operations.expansion.planning.warnings import (
+    describe_dead_peers,
+    find_dead_peers,
+)
 from metalk8s_expand.operations.expansion.request import PlanOptions
 from metalk8s_expand.operations.expansion.roles import RolePlanner
 from metalk8s_expand.operations.preflight import cluster_checks
@@ -247,13 +250,13 @@ class _Stages:
         starting = [each.node for each in plan.nodes if each.enters_service]
         is_monitored = any(self.get_traits(node).network_monitor for node in starting)
         monitored = node_objects if is_monitored else []
-        dead_names = find(kube, monitored, plan.nodes)
+        dead_names = find_dead_peers(kube, monitored, plan.nodes)
         network = pod_network.observe(monitored, has_dead_peers=bool(dead_names))
         plan = replace(plan, pod_network=network)
         entering = [each.name for each in plan.nodes if each.has_step(StepName.UNCORDON)]
         new_names = [each.name for each in plan.nodes if each.steps and not each.is_registered]
         warnings = predict_remaining_pods(kube, new_names, self.snapshot.removed, self.clock)
-        warnings += list_warnings(dead_names, network)
+        warnings += describe_dead_peers(dead_names, network)
         warnings += _list_pod_network_warnings(self.cluster, plan)
         warnings += pod_subnets.predict_shortage(kube, node_objects, entering)
         return replace(plan, warnings=(*plan.warnings, *warnings))

@@ -8,9 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
-from typing import NamedTuple
 
+from metalk8s_expand.cluster.nodes.manifest import Change
 from metalk8s_expand.cluster.nodes.spec import SshSpec
 from metalk8s_expand.deployments.interface.traits import (
     CLEAN_UP_LEARNER,
@@ -18,30 +17,20 @@ from metalk8s_expand.deployments.interface.traits import (
     RESTART_COREDNS,
     UNLIST_MASTER,
     VERIFY_DAEMON_SETS,
-    AdjustmentsData,
+    Adjustments,
     EtcdJoin,
 )
 from metalk8s_expand.operations.expansion.planning.plan import (
     CONTROL_PLANE_WAVE,
     DELAYED_WORKER_WAVE,
     WORKER_WAVE,
-    ChangeData,
-    NodePlanData,
-    PlanData,
-    PreviewData,
+    ExpansionPreview,
+    NodePlan,
+    Plan,
     WaveData,
 )
 from metalk8s_expand.operations.preflight.render import render_preflight
 from metalk8s_expand.platform.console.formatting import format_count, format_names
-from metalk8s_expand.platform.console.markers import (
-    ADDED,
-    CHANGED,
-    REFUSED,
-    STYLES,
-    SYMBOLS,
-    UNCHANGED,
-    WAITING,
-)
 from metalk8s_expand.platform.console.messages import (
     format_group_label,
     group_by_cause,
@@ -55,15 +44,16 @@ from metalk8s_expand.platform.console.text import (
     Paragraph,
     Row,
     Segment,
+    Style,
     build_paragraph,
     build_text_block,
     strip_styles,
 )
 from metalk8s_expand.platform.errors import PreflightError
-from metalk8s_expand.platform.messages import Command, load_hint, load_problems
+from metalk8s_expand.platform.messages import Command, Hint
 from metalk8s_expand.runs.plans import RESTART_PROXIES, UPDATE_PROXIES
 from metalk8s_expand.runs.reports.render import render_losses
-from metalk8s_expand.runs.steps import StepName
+from metalk8s_expand.runs.steps import PlannedStep, StepName
 
 DEFERRED_WORK_DESCRIPTIONS = {
     CLEAN_UP_LEARNER: "promote the etcd learner if it is declared and caught up, or else remove it",
@@ -74,6 +64,20 @@ DEFERRED_WORK_DESCRIPTIONS = {
     UNLIST_MASTER: "take the node out of the add-ons' lists of masters",
 }
 
+ADDED = "add"
+CHANGED = "change"
+REFUSED = "REFUSED"
+UNCHANGED = "unchanged"
+# The node needs no change but is not healthy, so ``expand`` only waits until it is.
+WAITING = "wait"
+SYMBOLS = {ADDED: "+", CHANGED: "~", REFUSED: "!", UNCHANGED: " ", WAITING: "?"}
+STYLES: Mapping[str, Style] = {
+    ADDED: "add",
+    CHANGED: "change",
+    REFUSED: "bad",
+    UNCHANGED: "",
+    WAITING: "warn",
+}
 # Nodes are sorted by action, so that those which need attention come first.
 ACTION_ORDER = (REFUSED, WAITING, CHANGED, ADDED)
 SUMMARY_LABELS = {
@@ -96,167 +100,63 @@ STEPS_WITH_OWN_REASON = (
 VERBOSE_NOTE = "For every detail, run plan with verbose=True."
 
 
-def render_adjustments(
-    nodes: Sequence[NodePlanData],
-    deferred_work: Mapping[str, Sequence[str]],
-    cordoned: Container[object],
-    verbose: bool,
-) -> list[Block]:
-    """Render two plan sections: changes to MetalK8s's deployment, and work left by earlier runs.
-
-    Each line names the nodes that it affects. ``deferred_work`` has node names by kind of work,
-    such as a restart of CoreDNS. The ``cordoned`` nodes keep an operator's cordon. An empty
-    section is omitted.
-    """
-    nodes_by_adjustment: dict[str, list[str]] = {}
-    for node in nodes:
-        if adjustments := node.get("adjustments"):
-            for description in _describe_adjustments(
-                adjustments, node["node"] in cordoned, verbose
-            ):
-                nodes_by_adjustment.setdefault(description, []).append(node["node"])
-    nodes_by_work = {
-        DEFERRED_WORK_DESCRIPTIONS.get(kind, kind): list(names)
-        for kind, names in deferred_work.items()
-        # A warning announces these restarts, with their reasons.
-        if kind != RESTART_PROXIES
-    }
-    blocks = []
-    if nodes_by_adjustment:
-        section = _render_list("Changes to MetalK8s's deployment:", nodes_by_adjustment)
-        blocks.append(replace(section, joined=not verbose))
-    if nodes_by_work:
-        blocks.append(_render_list("Left over from an earlier run:", nodes_by_work))
-    return blocks
-
-
-def render_proxy_reloads(plan: PlanData) -> list[Block]:
-    """Announce the reloads that the nodes' steps cause. Pending work is shown elsewhere."""
-    work = plan.get("pending_work") or {}
-    names = set(plan.get("api_proxies") or ())
-    names.difference_update(work.get(UPDATE_PROXIES, ()), work.get(RESTART_PROXIES, ()))
-    if not names:
-        return []
-    text = f"Outdated API proxies are then reloaded, on up to {format_count(len(names), 'node')}."
-    return [Block(build_paragraph(text), joined=True)]
-
-
-def _render_list(title: str, nodes_by_description: Mapping[str, list[str]]) -> Block:
-    entries = tuple(
-        (build_paragraph(f"{description}: {format_names(names, MAX_CELL_LENGTH)}", indent=2),)
-        for description, names in nodes_by_description.items()
-    )
-    return Block(build_paragraph(Segment(title, "title")), entries=entries, noun="changes")
-
-
-def _describe_adjustments(
-    adjustments: AdjustmentsData, stays_cordoned: bool, verbose: bool
-) -> list[str]:
-    lines = []
-    when = "in a run after the uncordon" if stays_cordoned else "at the end"
-    uncordons = adjustments["skipped_uncordon"]
-    if verbose:
-        lines += [f'skip the state "{state}"' for state in adjustments["skipped"] + uncordons]
-        lines += [f'run the state "{state}" once, {when}' for state in adjustments["deferred"]]
-    else:
-        if adjustments["skipped"]:
-            lines.append("do not kill the controller managers")
-        if adjustments["deferred"]:
-            lines.append(f"restart CoreDNS only once, {when}")
-        if uncordons:
-            lines.append(
-                "keep the cordon" if stays_cordoned else "uncordon only after the verification"
-            )
-    if adjustments["etcd_join"] == EtcdJoin.LEARNER:
-        lines.append("join etcd as a learner, which votes once it has caught up")
-    return lines
-
-
-class _RowValues(NamedTuple):
-    """The values that nodes must have in common to share a row in the printed plan's table."""
-
-    profile: str | None
-    action: str
-    step_count: int
-    is_prepared: bool
-
-
-class _NodeDetails(NamedTuple):
-    """One node's lines of text in a section of the printed plan, such as the list of steps."""
-
-    name: str
-    # The same lines without styles, by which nodes are grouped.
-    text: str
-    lines: list[Paragraph]
-
-
 def render_plan(
-    plan: PreviewData, command: Command | None = None, verbose: bool = False
+    preview: ExpansionPreview,
+    command: Command | None = None,
+    verbose: bool = False,
+    is_dry_run: bool = False,
 ) -> list[Block]:
-    """Render the result of ``plan``, or of a dry run of ``expand``.
-
-    An error that would stop the run comes first, because it may explain the nodes' problems. The
-    ``command`` that applies the plan comes last.
-    """
-    error = plan.get("refusal")
-    blocks = render_refusal(plan, "expand")
-    blocks += render_confirmation(plan, verbose)
-
-    notes = []
-    if plan.get("dry_run"):
-        notes.append("Dry run: nothing was changed.")
-    if plan["waves"] and not verbose:
+    """An error that would stop the run comes first, because it may explain the nodes' problems."""
+    plan = preview.plan
+    blocks = render_refusal(preview, "expand") + render_confirmation(preview, verbose)
+    notes = ["Dry run: nothing was changed."] if is_dry_run else []
+    if plan.waves and not verbose:
         notes.append(VERBOSE_NOTE)
     if notes:
         blocks.append(build_text_block(" ".join(notes), joined=True))
-    if (plan["waves"] or plan.get("pending_work")) and command and not error:
+    if (plan.waves or plan.deferred_work) and command and not preview.error:
         blocks.append(build_text_block(Segment("To apply it: ", "title"), command, joined=True))
     return _keep_all_entries(blocks) if verbose else blocks
 
 
-def render_refusal(plan: PreviewData, function: str) -> list[Block]:
+def render_refusal(preview: ExpansionPreview, function: str) -> list[Block]:
     """Render the error that would stop a run, without the problems that the preflight lists."""
-    error = plan.get("refusal")
+    error = preview.error
     if not error:
         return []
-    if "preflight" in plan and error["code"] in ("hosts-unreachable", PreflightError.code):
-        error = {**error, "problems": []}
-    return render_error(error, f"{function} would fail (exit code {error['retcode']})")
+    is_listed = preview.hosts.outcomes and error.code in ("hosts-unreachable", PreflightError.code)
+    title = f"{function} would fail (exit code {error.retcode})"
+    return render_error(error, title, lists_problems=not is_listed)
 
 
-def render_confirmation(plan: PreviewData, verbose: bool = False) -> list[Block]:
-    """Render a plan's nodes, steps and warnings, as shown before the operator confirms a run.
-
-    Unlike ``render_plan``, this omits the command that runs the plan, and any error that blocks it.
-    """
-    nodes = [*plan["control_plane"], *plan["workers"]]
-    nodes.sort(key=lambda node: ACTION_ORDER.index(get_action(node)))
+def render_confirmation(
+    preview: ExpansionPreview, verbose: bool = False, shows_order: bool = True
+) -> list[Block]:
+    """Render what an operator sees before confirming a run: its nodes, steps and warnings."""
+    plan = preview.plan
+    nodes = [*plan.control_plane, *plan.workers]
+    nodes.sort(key=lambda node: ACTION_ORDER.index(_get_action(node)))
     blocks = [_render_table(plan, nodes)]
+    order = _render_order(plan) if shows_order else []
     if verbose:
-        blocks += _render_order(plan)
+        blocks += order
         blocks += _render_section("Steps, with their reasons:", nodes, _render_steps)
         blocks += _render_section("Differences:", nodes, _render_changes)
     else:
         blocks += _render_section("Why:", nodes, _render_causes)
-        blocks += _render_order(plan)
+        blocks += order
         blocks += _render_step_names(nodes)
-    blocks += render_proxy_reloads(plan)
-    cordoned = {
-        each["node"] for each in plan.get("warning_details", ()) if each["code"] == "node-cordoned"
-    }
-    blocks += render_adjustments(nodes, plan.get("pending_work") or {}, cordoned, verbose)
-    if checks := plan.get("pending_checks"):
+    blocks += _render_proxy_reloads(plan)
+    cordoned = {each.node for each in preview.warnings if each.code == "node-cordoned"}
+    blocks += _render_adjustments(nodes, cordoned, verbose)
+    blocks += _render_deferred_work(plan)
+    if plan.pending_checks:
         title = Segment("To check again: ", "title")
-        blocks.append(build_text_block(title, format_names(checks), joined=True))
-    warnings = load_problems(plan.get("warnings") or (), plan.get("warning_details"))
-    blocks += render_warnings(warnings)
-    blocks += render_losses(plan.get("accepted_losses", ()))
-    summary = _render_summary(plan)
-    if "preflight" in plan:
-        preflight = render_preflight(plan["preflight"])
-        blocks += preflight
-        summary = replace(summary, joined=len(preflight) == 1)
-    blocks.append(summary)
+        blocks.append(build_text_block(title, format_names(plan.pending_checks), joined=True))
+    blocks += render_warnings(preview.warnings)
+    blocks += render_losses(plan.accepted_losses)
+    preflight = render_preflight(preview.hosts) if preview.hosts.outcomes else []
+    blocks += [*preflight, replace(_render_summary(plan), joined=len(preflight) == 1)]
     return _keep_all_entries(blocks) if verbose else blocks
 
 
@@ -264,66 +164,58 @@ def _keep_all_entries(blocks: Sequence[Block]) -> list[Block]:
     return [replace(block, complete=True) for block in blocks]
 
 
-def get_action(node: NodePlanData) -> str:
-    """Return what the plan does with a node: add it, change it, reject it or wait for it."""
-    if node["refused"]:
+def _get_action(node: NodePlan) -> str:
+    if node.blocker:
         return REFUSED
-    if {step["name"] for step in node["steps"]} == {StepName.VERIFY}:
+    if node.only_waits:
         return WAITING
-    return CHANGED if node["deployed"] else ADDED
+    return CHANGED if node.is_deployed else ADDED
 
 
-def _render_table(plan: PlanData, nodes: Sequence[NodePlanData]) -> Block:
-    """Render the table of nodes, or one sentence if no node needs anything."""
+def _render_table(plan: Plan, nodes: Sequence[NodePlan]) -> Block:
     if nodes:
-        return Block(header=TABLE_HEADER, rows=_build_rows(nodes, plan["unchanged"]), noun="rows")
-    if plan.get("pending_work") or plan.get("pending_checks"):
+        return Block(header=TABLE_HEADER, rows=_build_rows(nodes, plan.unchanged), noun="rows")
+    if plan.deferred_work or plan.pending_checks:
         return build_text_block("Every declared node matches its declaration.")
-    if not plan["unchanged"]:
+    if not plan.unchanged:
         return build_text_block("Nothing to do: no nodes are declared.")
     return build_text_block("Nothing to do: every declared node matches its declaration.")
 
 
-def _build_rows(nodes: Sequence[NodePlanData], unchanged: Sequence[str]) -> tuple[Row, ...]:
+def _build_rows(nodes: Sequence[NodePlan], unchanged: Sequence[str]) -> tuple[Row, ...]:
     """Return one row per node. In a large plan, similar nodes share a row."""
+
+    def describe(node: NodePlan) -> tuple[str, Segment, str]:
+        action = _get_action(node)
+        label = f"{SYMBOLS[action]} {action}{' (prepared)' if node.is_prepared else ''}"
+        return node.node.profile or "", Segment(label, STYLES[action]), str(len(node.steps))
+
     rows: list[Row] = []
-    for label, group in group_rows(nodes, lambda node: (node["node"], _get_row_values(node))):
-        profile, action, step_count, is_prepared = _get_row_values(group[0])
-        addresses = [_format_address(node) for node in group]
-        address_cell = format_names(addresses, MAX_ADDRESS_COLUMN_WIDTH)
-        remark = " (prepared)" if is_prepared else ""
-        action_cell = Segment(f"{SYMBOLS[action]} {action}{remark}", STYLES[action])
-        rows.append((label, profile or "", address_cell, action_cell, str(step_count)))
+    for label, group in group_rows(nodes, lambda node: (node.name, describe(node))):
+        profile, action, step_count = describe(group[0])
+        addresses = format_names(list(map(_format_address, group)), MAX_ADDRESS_COLUMN_WIDTH)
+        rows.append((label, profile, addresses, action, step_count))
     if unchanged:
         label = format_group_label(unchanged, MAX_CELL_LENGTH, "")
         rows.append((label, "", "", f"{SYMBOLS[UNCHANGED]} {UNCHANGED}", "0"))
     return tuple(rows)
 
 
-def _get_row_values(node: NodePlanData) -> _RowValues:
-    return _RowValues(
-        node["profile"], get_action(node), len(node["steps"]), bool(node.get("prepared"))
-    )
-
-
-def _format_address(node: NodePlanData) -> str:
+def _format_address(node: NodePlan) -> str:
     # Show any unusual SSH port, because YAML may have parsed it differently than intended.
-    port = node["ssh"]["port"]
-    if port == SshSpec.port:
-        return node["address"]
-    return f"{node['address']} port {port}"
+    address, port = node.node.address, node.node.ssh.port
+    return address if port == SshSpec.port else f"{address} port {port}"
 
 
-def _render_order(plan: PlanData) -> list[Block]:
-    """Render which nodes are changed when, and how many at a time."""
-    if not plan["waves"]:
+def _render_order(plan: Plan) -> list[Block]:
+    phases = [
+        f"{_describe_wave(wave, index == 0)}: {format_names(wave['nodes'], MAX_CELL_LENGTH)}"
+        for index, wave in enumerate(plan.waves)
+    ]
+    if not phases:
         return []
-    phases = []
-    if plan.get("canary"):
-        phases.append(f"first {plan['canary']} alone, to test that it reaches the existing Pods")
-    for index, wave in enumerate(plan["waves"]):
-        names = format_names(wave["nodes"], MAX_CELL_LENGTH)
-        phases.append(f"{_describe_wave(wave, is_first=index == 0)}: {names}")
+    if plan.canary:
+        phases.insert(0, f"first {plan.canary} alone, to test that it reaches the existing Pods")
     entries = tuple((build_paragraph(phase, indent=2),) for phase in phases)
     return [Block(build_paragraph(Segment("Order:", "title")), entries=entries, complete=True)]
 
@@ -343,13 +235,13 @@ def _describe_wave(wave: WaveData, is_first: bool) -> str:
     return f"workers, {pace}, after the first control-plane node"
 
 
-def _render_step_names(nodes: Sequence[NodePlanData]) -> list[Block]:
+def _render_step_names(nodes: Sequence[NodePlan]) -> list[Block]:
     """Render one line for each sequence of steps that changes nodes."""
     names_by_steps: dict[str, list[str]] = {}
     for node in nodes:
-        if get_action(node) in (ADDED, CHANGED):
-            steps = ", ".join(step["name"] for step in node["steps"])
-            names_by_steps.setdefault(steps, []).append(node["node"])
+        if node.changes_node:
+            steps = ", ".join(step.name for step in node.steps)
+            names_by_steps.setdefault(steps, []).append(node.name)
     blocks = []
     for steps, names in names_by_steps.items():
         title = "Steps: "
@@ -360,105 +252,148 @@ def _render_step_names(nodes: Sequence[NodePlanData]) -> list[Block]:
 
 
 def _render_section(
-    title: str,
-    nodes: Sequence[NodePlanData],
-    render_node: Callable[[NodePlanData], list[Paragraph]],
+    title: str, nodes: Sequence[NodePlan], render_node: Callable[[NodePlan], list[Paragraph]]
 ) -> list[Block]:
-    """Render a titled section of the plan, with the lines from ``render_node`` for each node.
-
-    Nodes with the same lines are listed together, so that the lines appear once. The result is
-    empty if no node has any lines.
-    """
-    all_details = []
-    for node in nodes:
-        if lines := render_node(node):
-            text = strip_styles(line.segments for line in lines)
-            all_details.append(_NodeDetails(node["node"], text, lines))
-    if not all_details:
+    """Nodes with the same lines are listed together, so that the lines appear once."""
+    lines = {node.name: rendered for node in nodes if (rendered := render_node(node))}
+    if not lines:
         return []
 
-    groups = group_by_cause(
-        all_details, lambda details: (details.name, details.text), MAX_CELL_LENGTH
+    def describe(name: str) -> tuple[str, str]:
+        return name, strip_styles(line.segments for line in lines[name])
+
+    entries = tuple(
+        (build_paragraph(Segment(f"{label}:", "title"), indent=2), *lines[names[0]])
+        for label, names in group_by_cause(lines, describe, MAX_CELL_LENGTH)
     )
-    entries = []
-    for label, group in groups:
-        heading = build_paragraph(Segment(f"{label}:", "title"), indent=2)
-        entries.append((heading, *group[0].lines))
     heading = build_paragraph(Segment(title, "title"))
-    return [Block(heading, entries=tuple(entries), noun="groups of nodes")]
+    return [Block(heading, entries=entries, noun="groups of nodes")]
 
 
-def _render_causes(node: NodePlanData) -> list[Paragraph]:
+def _render_causes(node: NodePlan) -> list[Paragraph]:
     """Render why an existing node is in the plan. A new node needs no explanation."""
-    if get_action(node) == WAITING:
+    if _get_action(node) == WAITING:
         return _render_steps(node)
-    for_new_node = (StepName.PREPARE,) if node["prepared_before"] else ()
-    explained = STEPS_WITH_OWN_REASON if node["deployed"] else for_new_node
-    steps = [step for step in node["steps"] if step["name"] in explained]
-    lines = _render_steps({**node, "steps": steps})
-    if node["refused"] or not node["registered"]:
+    for_new_node = (StepName.PREPARE,) if node.was_prepared else ()
+    explained = STEPS_WITH_OWN_REASON if node.is_deployed else for_new_node
+    lines = _render_steps(node, explained)
+    if node.blocker or not node.is_registered:
         return lines
     return lines + _render_changes(node)
 
 
-def _render_steps(node: NodePlanData) -> list[Paragraph]:
+def _render_steps(node: NodePlan, shown: Container[StepName] = tuple(StepName)) -> list[Paragraph]:
     """Render a node's steps, grouped by reason, followed by its health problems."""
-    load = partial(load_hint, commands=node.get("commands"))
     lines = []
-    if node["refused"]:
-        lines.append(build_paragraph(Segment("REFUSED: ", "bad"), load(node["refused"]), indent=4))
-    steps_by_reason: dict[str, list[str]] = {}
-    for step in node["steps"]:
-        steps_by_reason.setdefault(step["reason"], []).append(step["name"])
-    for reason, step_names in steps_by_reason.items():
-        lines.append(build_paragraph(f"{', '.join(step_names)}: ", load(reason), indent=4))
-    for problem in node["problems"]:
-        lines.append(build_paragraph(Segment("problem: ", "warn"), load(problem), indent=4))
-    if node.get("remedy"):
-        lines.append(build_paragraph("if this persists: ", load(node["remedy"]), indent=4))
+    if node.blocker:
+        lines.append(build_paragraph(Segment("REFUSED: ", "bad"), Hint(node.blocker), indent=4))
+    steps_by_reason: dict[str, list[PlannedStep]] = {}
+    for step in node.steps:
+        if step.name in shown:
+            steps_by_reason.setdefault(str(step.reason), []).append(step)
+    for steps in steps_by_reason.values():
+        names = ", ".join(step.name for step in steps)
+        lines.append(build_paragraph(f"{names}: ", steps[0].reason, indent=4))
+    for problem in node.problems:
+        lines.append(build_paragraph(Segment("problem: ", "warn"), Hint(problem), indent=4))
+    if node.hint:
+        lines.append(build_paragraph("if this persists: ", node.hint, indent=4))
     return lines
 
 
-def _render_changes(node: NodePlanData) -> list[Paragraph]:
-    return [build_paragraph(_render_change(change), indent=4) for change in node["changes"]]
+def _render_changes(node: NodePlan) -> list[Paragraph]:
+    return [build_paragraph(_render_change(change), indent=4) for change in node.changes]
 
 
-def _render_change(change: ChangeData) -> Segment:
-    """Render a field that is added (``+``), removed (``-``) or modified (``~``)."""
-    path = change["path"]
-    actual = change["found"]
-    desired = change["wanted"]
-    if actual is None:
-        return Segment(f"+ {path} = {desired!r}", "add")
-    if desired is None:
-        return Segment(f"- {path} = {actual!r}", "remove")
-    return Segment(f"~ {path}: {actual!r} -> {desired!r}", "change")
+def _render_change(change: Change) -> Segment:
+    if change.found is None:
+        return Segment(f"+ {change.path} = {change.wanted!r}", "add")
+    if change.wanted is None:
+        return Segment(f"- {change.path} = {change.found!r}", "remove")
+    return Segment(f"~ {change.path}: {change.found!r} -> {change.wanted!r}", "change")
 
 
-def _render_summary(plan: PlanData) -> Block:
-    """Render the last line, which counts the nodes by action."""
+def _render_proxy_reloads(plan: Plan) -> list[Block]:
+    """Announce the reloads that the nodes' steps cause. Pending work is shown elsewhere."""
+    work = plan.deferred_work
+    names = {*plan.api_proxies} - {*work.get(UPDATE_PROXIES, ()), *work.get(RESTART_PROXIES, ())}
+    if not names:
+        return []
+    text = f"Outdated API proxies are then reloaded, on up to {format_count(len(names), 'node')}."
+    return [Block(build_paragraph(text), joined=True)]
+
+
+def _render_adjustments(
+    nodes: Sequence[NodePlan], cordoned: Container[object], verbose: bool
+) -> list[Block]:
+    """The ``cordoned`` nodes keep an operator's cordon."""
+    names: dict[str, list[str]] = {}
+    for node in nodes:
+        for line in _describe_adjustments(node.adjustments, node.name in cordoned, verbose):
+            names.setdefault(line, []).append(node.name)
+    return _render_list("Changes to MetalK8s's deployment:", names, joined=not verbose)
+
+
+def _describe_adjustments(
+    adjustments: Adjustments, stays_cordoned: bool, verbose: bool
+) -> list[str]:
+    lines = []
+    when = "in a run after the uncordon" if stays_cordoned else "at the end"
+    uncordons = adjustments.skipped_uncordon
+    if verbose:
+        lines += [f'skip the state "{state}"' for state in adjustments.skipped + uncordons]
+        lines += [f'run the state "{state}" once, {when}' for state in adjustments.deferred]
+    else:
+        if adjustments.skipped:
+            lines.append("do not kill the controller managers")
+        if adjustments.deferred:
+            lines.append(f"restart CoreDNS only once, {when}")
+        if uncordons:
+            lines.append(
+                "keep the cordon" if stays_cordoned else "uncordon only after the verification"
+            )
+    if adjustments.etcd_join == EtcdJoin.LEARNER:
+        lines.append("join etcd as a learner, which votes once it has caught up")
+    return lines
+
+
+def _render_deferred_work(plan: Plan) -> list[Block]:
+    names = {
+        DEFERRED_WORK_DESCRIPTIONS.get(kind, kind): names
+        for kind, names in plan.deferred_work.items()
+        # A warning announces these restarts, with their reasons.
+        if kind != RESTART_PROXIES
+    }
+    return _render_list("Left over from an earlier run:", names)
+
+
+def _render_list(
+    title: str, names_by_line: Mapping[str, Sequence[str]], joined: bool = False
+) -> list[Block]:
+    entries = tuple(
+        (build_paragraph(f"{line}: {format_names(names, MAX_CELL_LENGTH)}", indent=2),)
+        for line, names in names_by_line.items()
+    )
+    heading = build_paragraph(Segment(title, "title"))
+    return [Block(heading, entries=entries, noun="changes", joined=joined)] if entries else []
+
+
+def _render_summary(plan: Plan) -> Block:
     segments: list[Segment] = []
     for action, label in SUMMARY_LABELS.items():
-        count = _format_node_count(plan, action)
-        if count:
-            segment = Segment(f"{count} {label}", STYLES[action])
+        if count := _format_node_count(plan, action):
+            segments += [Segment(", "), Segment(f"{count} {label}", STYLES[action])]
         elif action in (ADDED, CHANGED):
-            segment = Segment(f"0 {label}", "")
-        else:
-            continue
-        if segments:
-            segments.append(Segment(", "))
-        segments.append(segment)
-    return build_text_block(Segment("Plan: ", "title"), *segments)
+            segments += [Segment(", "), Segment(f"0 {label}")]
+    return build_text_block(Segment("Plan: ", "title"), *segments[1:])
 
 
-def _format_node_count(plan: PlanData, action: str) -> str | None:
+def _format_node_count(plan: Plan, action: str) -> str:
     """Count the nodes with this action, as in "1 control-plane node and 2 workers"."""
     if action == UNCHANGED:
-        return str(len(plan["unchanged"]))
-    counts = []
-    for noun, nodes in (("control-plane node", plan["control_plane"]), ("worker", plan["workers"])):
-        count = sum(get_action(node) == action for node in nodes)
-        if count:
-            counts.append(format_count(count, noun))
-    return " and ".join(counts) or None
+        return str(len(plan.unchanged))
+    return " and ".join(
+        format_count(count, noun)
+        for noun, nodes in (("control-plane node", plan.control_plane), ("worker", plan.workers))
+        if (count := sum(_get_action(node) == action for node in nodes))
+    )

@@ -1,4 +1,4 @@
-"""Warn about the dead Nodes that Calico will wait for on each new node."""
+"""The warnings of an expansion's plan."""
 
 from __future__ import annotations
 
@@ -23,12 +23,15 @@ from metalk8s_expand.platform.kubernetes.objects import NodeObject
 from metalk8s_expand.platform.messages import Command, Hint, Problem, label_with_node
 from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.platform.salt.master import find_ignored_options
-from metalk8s_expand.runs.reports import current_notes
-from metalk8s_expand.runs.reports.current_notes import DEAD_PEERS_CODE
+from metalk8s_expand.runs.reports.report import DEAD_PEERS_CODE
 from metalk8s_expand.runs.steps import StepName
 
+EVEN_MEMBERS_CODE = "etcd-even-members"
 
-def find(kube: Kube, nodes: Iterable[NodeObject], node_plans: Iterable[NodePlan]) -> list[str]:
+
+def find_dead_peers(
+    kube: Kube, nodes: Iterable[NodeObject], node_plans: Iterable[NodePlan]
+) -> list[str]:
     """Return the names of the dead BGP peers that delay routes, unless the plan repairs them."""
     entering = {node_plan.name for node_plan in node_plans if node_plan.enters_service}
     peers = [Peer.from_node(node_obj) for node_obj in nodes]
@@ -36,7 +39,7 @@ def find(kube: Kube, nodes: Iterable[NodeObject], node_plans: Iterable[NodePlan]
     return dead if dead and calico.routes_need_bgp(kube, peers) else []
 
 
-def list_warnings(names: Sequence[str], network: PodNetworkStatus | None) -> list[Problem]:
+def describe_dead_peers(names: Sequence[str], network: PodNetworkStatus | None) -> list[Problem]:
     if not names:
         return []
     message = (
@@ -92,10 +95,10 @@ def _describe_even_member_count(
     if not joining or total % 2 or is_temporary:
         return []
     message = (
-        f"etcd will have {total} members, which tolerate no more failures than {total - 1}:"
-        f" declare one etcd node more or fewer in {PILLAR}:nodes"
+        f"with the new nodes, etcd has {total} members, which tolerate no more failures than"
+        f" {total - 1}: declare one etcd node more or fewer in {PILLAR}:nodes"
     )
-    return [Problem(current_notes.EVEN_MEMBERS_CODE, message)]
+    return [Problem(EVEN_MEMBERS_CODE, message)]
 
 
 def _describe_external_cordons(
