@@ -59,7 +59,8 @@ class Intentions:
         if keywords.get("dry_run") or function == "report":
             return
         names = arguments[0] if arguments else keywords.get("nodes", keywords.get("node"))
-        names = names.split(",") if isinstance(names, str) else list(map(str, names or ()))
+        names = names if isinstance(names, list) else str(names).split(",") if names else []
+        names = list(map(str, names))
         if function in ("add_node", "expand"):
             self._named = set(names)
         elif function == "replace_node":

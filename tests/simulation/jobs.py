@@ -46,6 +46,9 @@ class Behavior:
     # The comment with which the standalone deployment gives up waiting for the node.
     fails_in_verification: str = ""
     install_s: float = 20.0
+    # How long the standalone deployment takes to start the kubelet, and then to finish.
+    kubelet_s: float = 0.0
+    highstate_s: float = 10.0
     etcd_starts: bool = True
     # Whether MetalK8s asks this node's learner for the members right after it has started.
     hits_race: bool = False
@@ -261,12 +264,12 @@ class StandaloneDeployment(Job):
         yield prepare, 2, self.check_host
         if not self.options.get("prepared"):
             yield prepare, self.behavior.install_s - 2, self.install_minion
-        yield join, 0, self.start_kubelet
+        yield join, self.behavior.kubelet_s, self.start_kubelet
         if roles.ETCD in self.roles:
             yield join, 0, self._add_learner
             yield join, 2, self.start_etcd
             yield join, 2, self._promote
-        yield join, 10, self.run_highstate
+        yield join, self.behavior.highstate_s, self.run_highstate
         if roles.MASTER in self.roles:
             yield f"Let every API proxy know {self.node}", 0, self._update_proxies
         yield f"Verify {self.node}", 0, self._verify

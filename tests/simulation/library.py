@@ -41,6 +41,8 @@ from tests.simulation import ssh
 
 # ``cluster`` is the one that was last created or called.
 current = SimpleNamespace(cluster=None)
+# What has been replaced, by name and owner.
+_ORIGINALS = {}
 # Rendering an SLS takes seconds, so all clusters share the results.
 _RENDERED = {}
 # Without this, inspecting those results would take a third of a search.
@@ -82,8 +84,20 @@ def connect(uses_threads=False):
     replacements = [*_list_other_systems(), *_list_shortcuts()]
     if not uses_threads:
         replacements += _list_thread_replacements()
+    with _replace(replacements):
+        yield
+
+
+def restore(name):
+    """Return a context in which the library has its own function of this name again."""
+    return _replace([(owner, name, original) for owner, original in _ORIGINALS[name].items()])
+
+
+@contextmanager
+def _replace(replacements):
     with ExitStack() as patches:
         for owner, name, replacement in replacements:
+            _ORIGINALS.setdefault(name, {}).setdefault(owner, getattr(owner, name))
             patches.enter_context(mock.patch.object(owner, name, replacement))
         yield
 
@@ -99,8 +113,8 @@ def connect_for_search():
             connect(),
             salt_loaders.fake_machine(),
             salt_loaders.cache_module_searches(),
-            mock.patch.object(storage, "save_html_report", lambda *arguments: "report.html"),
-            mock.patch.object(capacity, "ensure_space", lambda opts: None),
+            _replace([(storage, "save_html_report", lambda *arguments: "report.html")]),
+            _replace([(capacity, "ensure_space", lambda opts: None)]),
             mock.patch.object(saltenv_inspector, "ChildCall", lambda *_, **__: _NO_INSPECTION),
             mock.patch.object(inspection, "_inspect_roles", _remember(inspection._inspect_roles)),
             mock.patch.object(ipaddress, "ip_address", cache(ipaddress.ip_address)),

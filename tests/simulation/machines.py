@@ -60,6 +60,8 @@ class Machine:
     lacks_systemd: bool = False
     # The facts that the preflight does not get in time, as if a mount hung.
     unknown_facts: tuple[str, ...] = ()
+    # Overrides what the preflight finds.
+    host_facts: dict = field(default_factory=dict)
     # The ID and the version in its os-release.
     system: str = "rocky 9.6"
     # Whether MetalK8s 133 has left its OS grains.

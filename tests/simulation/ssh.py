@@ -149,6 +149,7 @@ class Ssh:
                 f"{address}:{port}": self._connect(address, port)
                 for address, port in request.get("connect", ())
             },
+            **machine.host_facts,
             **dict.fromkeys(machine.unknown_facts),
         }
 
