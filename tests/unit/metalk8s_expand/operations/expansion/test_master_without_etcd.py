@@ -2,10 +2,8 @@
 
 import pytest
 
-from metalk8s_expand.deployments import detection
-from metalk8s_expand.platform.errors import SettingsError
-from tests.fakes.runner import PILLAR
-from tests.simulation.cluster import METALK8S
+from tests.simulation.cluster import METALK8S, STANDALONE, Cluster
+from tests.simulation.examples import get_error
 from tests.simulation.removal import create_cluster
 
 MASTER = {"roles": ["master"], "address": "192.0.2.9"}
@@ -15,13 +13,6 @@ def make_master_only(cluster, name):
     entry = cluster.pillar["nodes"][name]
     del entry["profile"]
     entry["roles"] = ["master"]
-
-
-@pytest.fixture
-def _standalone(tmp_path):
-    sls = tmp_path / "tree" / f"{detection.RENEWAL.replace('.', '/')}.sls"
-    sls.parent.mkdir(parents=True)
-    sls.touch()
 
 
 def test_master_joins_without_changing_etcd(metalk8s):
@@ -58,25 +49,22 @@ def test_master_is_removed_without_changing_etcd(tmp_path, simulation):
     assert cluster.kube.node("cp-1") is None
 
 
-@pytest.mark.usefixtures("_standalone")
-def test_standalone_deployment_rejects_the_declaration(make_runner):
+def test_standalone_deployment_rejects_the_declaration(tmp_path, simulation):
+    cluster = Cluster(tmp_path, STANDALONE)
     nodes = {"m-1": MASTER, "m-2": {"profile": "api", "address": "192.0.2.8"}}
-    pillar = {**PILLAR, "profiles": {"api": {"roles": ["master"]}}, "nodes": nodes}
+    cluster.pillar.update(profiles={"api": {"roles": ["master"]}}, nodes=nodes)
 
-    with pytest.raises(SettingsError) as error:
-        make_runner(pillar=pillar).expand()
+    result = cluster.expand()
 
-    assert error.value.code == "invalid-declaration"
-    assert [problem.path for problem in error.value.problems] == [
+    assert get_error(result) == (2, "invalid-declaration")
+    assert [problem["path"] for problem in result["error"]["problems"]] == [
         "metalk8s_expand:nodes:m-1:roles",
         "metalk8s_expand:profiles:api:roles",
     ]
 
 
-@pytest.mark.usefixtures("_standalone")
 @pytest.mark.parametrize("function", ["plan", "manifest", "register", "add_node"])
-def test_standalone_deployment_rejects_the_arguments(make_runner, function):
-    with pytest.raises(SettingsError) as error:
-        getattr(make_runner(), function)("m-1", **MASTER)
+def test_standalone_deployment_rejects_the_arguments(tmp_path, simulation, function):
+    result = Cluster(tmp_path, STANDALONE).call(function, "m-1", **MASTER)
 
-    assert error.value.code == "invalid-argument"
+    assert get_error(result) == (2, "invalid-argument")
