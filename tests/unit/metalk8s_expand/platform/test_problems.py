@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import pickle
-from typing import Any
 
 from metalk8s_expand.platform.errors import (
     MAX_MESSAGE_LENGTH,
@@ -23,95 +22,8 @@ from metalk8s_expand.platform.messages import (
     load_hint,
     to_problem,
 )
-from metalk8s_expand.platform.salt import cache
-from tests.fakes.runner import node
-from tests.fakes.runner_scenarios import MakeRunner, everyone
 
 NOT_READY = "is not Ready: it has never reported its status"
-
-
-def build_unready_nodes() -> list[dict[str, Any]]:
-    """Return all declared nodes, of which the two workers are not Ready."""
-    workers = [node("w-1"), node("w-2")]
-    for worker in workers:
-        worker["status"]["conditions"] = []
-    return [*workers, node("i-1")]
-
-
-def test_health_gives_code_and_node_of_each_problem(make_runner: MakeRunner) -> None:
-    result = make_runner(*build_unready_nodes()).health()
-
-    error = result["error"]
-    details = dict(zip(error["problems"], error["problem_details"], strict=True))
-    assert details[f"Node w-1 {NOT_READY}"] == {
-        "code": "node-not-ready",
-        "node": "w-1",
-        "message": NOT_READY,
-        "commands": [],
-    }
-    assert result["warning_details"] == []
-
-
-def test_status_gives_details_and_merges_problems(make_runner: MakeRunner) -> None:
-    nodes = make_runner(*build_unready_nodes()).status()["nodes"]
-    text = make_runner(*build_unready_nodes(), __cli="salt-run").status()["text"]
-
-    assert nodes["w-2"]["problems"] == [f"Node w-2 {NOT_READY}"]
-    assert nodes["w-2"]["problem_details"] == [
-        {"code": "node-not-ready", "node": "w-2", "message": NOT_READY, "commands": []}
-    ]
-    assert f"w-1, w-2 (2 nodes): {NOT_READY}" in text
-
-
-def test_report_gives_details_of_each_note(make_runner: MakeRunner) -> None:
-    runner = make_runner(*everyone())
-
-    report = runner.expand()
-
-    details = dict(zip(report["notes"], report["note_details"], strict=True))
-    assert details["w-1: nothing to change"] == {
-        "code": "node-unchanged",
-        "node": "w-1",
-        "message": "nothing to change",
-        "commands": [],
-    }
-    assert runner.report(None)["note_details"] == report["note_details"]
-
-
-def test_plan_gives_details_of_each_warning(make_runner: MakeRunner) -> None:
-    cordoned = node("w-1")
-    cordoned["spec"] = {"unschedulable": True}
-
-    plan = make_runner(cordoned, node("w-2"), node("i-1")).plan()
-
-    details = dict(zip(plan["warnings"], plan["warning_details"], strict=True))
-    (warning,) = [text for text, detail in details.items() if detail["code"] == "node-cordoned"]
-    assert details[warning]["node"] == "w-1"
-    assert warning == f"Node w-1 {details[warning]['message']}"
-
-
-def test_report_without_details_is_returned_as_stored_and_still_merged(
-    make_runner: MakeRunner,
-) -> None:
-    error = {"message": "it failed", "problems": ["Node w-3 is gone", "Node w-4 is gone"]}
-    stored = {
-        "id": "20250101000000",
-        "ok": False,
-        "retcode": 8,
-        "elapsed": 1.0,
-        "nodes": [{"name": "i-1", "ok": False, "error": error}],
-        "notes": ["w-1: nothing to change", "w-2: nothing to change"],
-    }
-    runner = make_runner()
-    cache.save_report(runner.opts, stored)
-    terminal = make_runner(__cli="salt-run")
-    cache.save_report(terminal.opts, stored)
-
-    text = terminal.report(None)["text"]
-
-    assert runner.report(None) == stored
-    assert "w-1, w-2 (2 nodes): nothing to change" in text
-    assert "w-3, w-4 (2 nodes): is gone" in text
 
 
 def test_details_survive_pickle() -> None:

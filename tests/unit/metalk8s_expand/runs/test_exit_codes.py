@@ -12,7 +12,11 @@ from metalk8s_expand.runs.operation import Operation
 from metalk8s_expand.runs.output.progress import Progress
 from metalk8s_expand.runs.reports.report import NodeReport
 from tests.fakes.clock import FakeClock
-from tests.fakes.runner_scenarios import reported
+
+
+def reported(name: str, retcode: int = 0, skipped: str | None = None) -> NodeReport:
+    error = {"retcode": retcode, "message": "m"} if retcode else None
+    return NodeReport(name, (), error is None and skipped is None, error, skipped)
 
 
 def operation(*notes: str) -> Operation:

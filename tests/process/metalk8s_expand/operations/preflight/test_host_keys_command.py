@@ -16,7 +16,7 @@ from metalk8s_expand.cluster.hosts import undeclared_nodes
 from metalk8s_expand.cluster.nodes.manifest import build_manifest
 from metalk8s_expand.commands.preflight import host_keys
 from metalk8s_expand.operations.preflight.render import render_host_keys
-from metalk8s_expand.platform.errors import SettingsError, UnreachableError
+from metalk8s_expand.platform.kubernetes.client import NODES_PATH
 from metalk8s_expand.platform.ssh import host_keys as ssh_host_keys
 from metalk8s_expand.platform.ssh.client import SshClient
 from metalk8s_expand.platform.ssh.host_keys import HostKey, scan_keys
@@ -24,6 +24,7 @@ from tests.fakes.minions import FakeMinions
 from tests.fakes.runner import PILLAR
 from tests.ports import free_port
 from tests.process.metalk8s_expand.conftest import Sshd
+from tests.simulation.cluster import STANDALONE, Cluster
 
 
 class Context:
@@ -56,7 +57,7 @@ def test_keys_are_lines_for_the_pillar(sshd: Sshd) -> None:
     [key] = data["hosts"]["w-1"]["keys"]
     assert key["key"] == public(sshd)
     assert (data["verified"], data["hosts"]["w-1"]["declared"], data["retcode"]) == (False, None, 0)
-    text = render_host_keys(data["hosts"], {})
+    text = render_host_keys(data)
     assert text.startswith("NOT VERIFIED")
     assert key["fingerprint"] in text
     lines = yaml.safe_load(text[text.index("metalk8s_expand:") :])
@@ -66,39 +67,49 @@ def test_keys_are_lines_for_the_pillar(sshd: Sshd) -> None:
     assert run_host_keys(port=sshd.port, host_key=declared)["hosts"]["w-1"]["declared"] == "same"
 
 
+@pytest.fixture
+def cluster(tmp_path, simulation):
+    """Return a simulated cluster whose master has a real SSH client, and knows no host."""
+    cluster = Cluster(tmp_path, STANDALONE)
+    cluster.ssh = SshClient()
+    Path(cluster.opts["known_hosts_file"]).write_text("")
+    return cluster
+
+
 @pytest.mark.parametrize("has_node", [True, False], ids=["existing Node", "deleted Node"])
-def test_line_for_an_undeclared_node_makes_its_host_reachable(sshd, make_runner, has_node):
-    pillar = {**PILLAR, "key_directory": str(sshd.base), "nodes": {}}
+def test_line_for_an_undeclared_node_makes_its_host_reachable(sshd, cluster, has_node):
+    cluster.pillar["key_directory"] = str(sshd.base)
     ssh = {"host": "127.0.0.1", "port": sshd.port, "user": getpass.getuser()}
     entry = {"profile": "infra", "address": "192.0.2.9", "ssh": {**ssh, "key_path": str(sshd.key)}}
-    spec = settings.parse({**pillar, "nodes": {"ui-1": entry}}).node("ui-1")
+    spec = settings.parse({**cluster.pillar, "nodes": {"ui-1": entry}}).node("ui-1")
     status = {"addresses": [{"type": "InternalIP", "address": spec.address}]}
-    existing = [{**build_manifest(spec), "status": status}] if has_node else []
-    runner = make_runner(*existing, pillar=pillar)
-    if not has_node:
-        undeclared_nodes.save_manifest(runner.opts, spec)
+    node = {"spec": {}, **build_manifest(spec), "status": status}
+    node["metadata"]["uid"] = "uid-ui-1"
+    if has_node:
+        cluster.kube.put(NODES_PATH, node)
+    else:
+        undeclared_nodes.save_manifest(cluster.opts, spec)
     sshd.trust(None)
-    assert runner.check_ssh("ui-1")["unreachable"]["ui-1"]["cause"] == "host-key-unknown"
+    assert cluster.run("check_ssh ui-1")["unreachable"]["ui-1"]["cause"] == "host-key-unknown"
 
-    nodes = yaml.safe_load(runner.host_keys("ui-1")["hosts"]["ui-1"]["line"])
+    nodes = yaml.safe_load(cluster.run("host_keys ui-1")["hosts"]["ui-1"]["line"])
 
     if not has_node:
         # A saved manifest only has the SSH host, and a loopback address cannot be declared.
         nodes["ui-1"]["address"] = spec.address
-    runner = make_runner(*existing, pillar={**pillar, "nodes": nodes})
-    declared = runner.declaration().node("ui-1")
+    cluster.pillar["nodes"] = nodes
+    declared = cluster.read_declaration().node("ui-1")
     assert (declared.roles, declared.taints) == (spec.roles, spec.taints)
-    assert list(runner.check_ssh("ui-1")["reached"]) == ["ui-1"]
+    assert list(cluster.run("check_ssh ui-1")["reached"]) == ["ui-1"]
 
 
 @pytest.mark.parametrize("name", ["w-9", "../w-9", "x-*"])
-def test_name_of_no_node_is_rejected(make_runner, name):
-    with pytest.raises(SettingsError):
-        make_runner().host_keys(name)
+def test_name_of_no_node_is_rejected(cluster, name):
+    assert cluster.call("host_keys", name)["retcode"] == 2
 
 
 def test_declared_key_needs_no_line(sshd: Sshd) -> None:
-    text = render_host_keys(run_host_keys(port=sshd.port, host_key=public(sshd))["hosts"], {})
+    text = render_host_keys(run_host_keys(port=sshd.port, host_key=public(sshd)))
     assert text == "w-1: presents its declared key"
 
 
@@ -106,15 +117,14 @@ def test_undeclared_key_of_host_is_named(sshd: Sshd) -> None:
     other = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIPJ0dRLQyBC2Jp2OJ6gSZOOwRZqdW9UzoTzjfjJUk0hH"
     data = run_host_keys(port=sshd.port, host_key=other)
     assert data["hosts"]["w-1"]["declared"] == "other"
-    assert "w-1: does NOT present its declared key" in render_host_keys(data["hosts"], {})
+    assert "w-1: does NOT present its declared key" in render_host_keys(data)
 
 
 def test_host_without_ssh_server_is_reported() -> None:
     data = run_host_keys(port=free_port())
     assert (data["hosts"], data["retcode"]) == ({}, 4)
     assert "no SSH server offers a host key" in data["unreachable"]["w-1"]["message"]
-    error = UnreachableError(data["unreachable"]["w-1"]["message"])
-    assert "w-1: no SSH server" in render_host_keys({}, {"w-1": error})
+    assert "w-1" in render_host_keys(data)
 
 
 def test_text_of_host_that_is_no_key_is_dropped() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -10,9 +9,10 @@ import pytest
 from metalk8s_expand.commands import logs
 from metalk8s_expand.platform.errors import UnreachableError
 from tests.fakes.minions import FakeMinions
-from tests.fakes.runner_scenarios import MakeRunner
 from tests.ports import free_port
 from tests.process.metalk8s_expand.conftest import Sshd
+from tests.simulation.cluster import STANDALONE, Cluster
+from tests.simulation.examples import TERMINAL
 from tests.unit.metalk8s_expand.operations.status.test_logs_command import fetch
 from tests.unit.metalk8s_expand.platform.remote.failed_host import FailedHost
 
@@ -42,13 +42,21 @@ def test_unreachable_host_has_both_reasons(sshd: Sshd) -> None:
     assert "no master" in str(error.value.problems[0])
 
 
-def test_cause_of_failed_unit_comes_first_on_one_screen(
-    make_runner: MakeRunner, tmp_path: Path
-) -> None:
-    runner = make_runner(__cli="salt-run")
+@pytest.fixture
+def cluster(tmp_path, simulation):
+    return Cluster(tmp_path, STANDALONE)
+
+
+@pytest.fixture
+def host(tmp_path):
     (tmp_path / "host").mkdir()
-    runner.minions.answers["w-1"] = FailedHost(tmp_path / "host").read_logs()
-    text = runner.logs("w-1", 50)["text"]
+    return FailedHost(tmp_path / "host")
+
+
+def test_cause_of_failed_unit_comes_first_on_one_screen(cluster, host) -> None:
+    cluster.opts.update(TERMINAL)
+    cluster.minions.answers["boot", logs.MINION_FUNCTION] = host.read_logs()
+    text = cluster.run("logs boot lines=50")["text"]
     assert text.splitlines()[2:6] == [
         "== kubelet: journalctl --unit kubelet",
         "kubelet is not running: activating (auto-restart), result: exit-code, restarts: 6",
@@ -60,11 +68,8 @@ def test_cause_of_failed_unit_comes_first_on_one_screen(
     assert "(76 informational lines omitted)" in text
 
 
-def test_secrets_of_failed_command_are_redacted(make_runner: MakeRunner, tmp_path: Path) -> None:
-    runner = make_runner()
-    (tmp_path / "host").mkdir()
-    host = FailedHost(tmp_path / "host")
+def test_secrets_of_failed_command_are_redacted(cluster, host) -> None:
     host.replace("kubelet.show", "-e /srv/site/ready", "--token=abc")
-    runner.minions.answers["w-1"] = host.read_logs()
-    [kubelet] = [part for part in runner.logs("w-1", 50)["parts"] if part["state"]]
+    cluster.minions.answers["boot", logs.MINION_FUNCTION] = host.read_logs()
+    [kubelet] = [part for part in cluster.run("logs boot lines=50")["parts"] if part["state"]]
     assert kubelet["state"][1].startswith("ExecStartPre=/usr/bin/test --token=[left out]")

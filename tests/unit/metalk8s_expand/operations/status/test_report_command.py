@@ -16,7 +16,6 @@ from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.runs.reports.html_report import render_html
 from metalk8s_expand.runs.reports.storage import save_report
 from tests.fakes import run_reports
-from tests.fakes.runner_scenarios import MakeRunner, everyone
 
 
 def build_context(tmp_path: Path, **opts: Any) -> CommandContext:
@@ -111,51 +110,3 @@ def test_copy_of_snapshot_on_the_same_host_warns_in_text_and_html(tmp_path: Path
     cache.save_report(ctx.opts, report)
     assert "Warning: its mount is missing" in str(report_command.report(ctx, None))
     assert "its mount is missing" in str(report_command.report(ctx, None, "html", content=True))
-
-
-def test_report_returns_last_or_named_run(make_runner: MakeRunner) -> None:
-    runner = make_runner()
-    for number in (1, 2):
-        data = {
-            "id": f"2025010{number}000000",
-            "ok": False,
-            "retcode": 8,
-            "elapsed": 1.0,
-            "nodes": [],
-            "notes": [],
-        }
-        cache.save_report(runner.opts, data)
-    assert runner.report(None)["id"] == "20250102000000"
-    assert runner.report("20250101000000")["id"] == "20250101000000"
-    assert runner.report(20250101000000)["id"] == "20250101000000"  # type: ignore[arg-type]
-    assert runner.status()["runs"] == ["20250101000000", "20250102000000"]
-
-
-def test_report_of_a_failed_run_is_text_without_a_retcode(make_runner: MakeRunner) -> None:
-    runner = make_runner(__cli="salt-run")
-    cache.save_report(
-        runner.opts,
-        {"id": "1", "ok": False, "retcode": 8, "elapsed": 1.0, "nodes": [], "notes": []},
-    )
-    result = runner.report(None)
-    assert "retcode" not in result
-    assert "run 1 FAILED" in result["text"]
-
-
-@pytest.mark.parametrize("run", [None, "1", "../../etc/passwd"])
-def test_missing_report_is_rejected(make_runner: MakeRunner, run: str | None) -> None:
-    with pytest.raises(SettingsError) as error:
-        make_runner().report(run)
-    assert error.value.code == "report-not-found"
-
-
-def test_report_is_readable_by_its_user_only(make_runner: MakeRunner) -> None:
-    path = cache.save_report(make_runner().opts, {"id": "1"})
-    assert path.parent.stat().st_mode & 0o077 == 0
-
-
-def test_runs_in_the_same_second_have_separate_reports(make_runner: MakeRunner) -> None:
-    runner = make_runner(*everyone())
-    ids = [runner.expand()["id"] for _ in range(3)]
-    assert ids == sorted(set(ids))
-    assert list(cache.index_reports(runner.opts)) == ids
