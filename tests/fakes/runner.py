@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib.util
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 from typing import Any
 
 import mock
@@ -17,7 +16,6 @@ from metalk8s_expand.commands.context import CommandContext
 from metalk8s_expand.runs.output.progress import Progress
 from tests.extension import ROOT
 from tests.fakes.nodes import READY
-from tests.fakes.operator import FakeOperator
 
 PLAIN_TYPES = (dict, list, tuple, str, int, float, bool, type(None))
 PILLAR: dict[str, Any] = {
@@ -65,16 +63,6 @@ class RunnerCalls:
     @property
     def minions(self) -> Any:
         return self.ctx.cluster.minions()
-
-    def asking(self, operator: FakeOperator) -> RunnerCalls:
-        """Return a copy that behaves as if this operator called it with ``salt-run``."""
-        opts = {
-            **self.ctx.opts,
-            "__cli": "salt-run",
-            "fun": "metalk8s_expand.expand",
-            "output": "json",
-        }
-        return RunnerCalls(replace(self.ctx, opts=opts, operator=operator))
 
     def __getattr__(self, name: str) -> Any:
         function = getattr(self._plugin, name, None)

@@ -7,9 +7,9 @@ import re
 import shlex
 import subprocess
 from collections.abc import Iterator
-from contextlib import ExitStack
 from pathlib import Path
 
+import mock
 import pytest
 from saltfactories.manager import FactoriesManager
 
@@ -17,7 +17,9 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.platform.errors import ConflictError
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH, Kube
-from tests.fakes.expansion import patch_host_facts
+from metalk8s_expand.platform.remote import host_facts
+from metalk8s_expand.platform.ssh.client import SshClient
+from tests.fakes.scripts import build_script_result
 from tests.integration.apiserver import ApiServer
 from tests.integration.master import Master
 from tests.timing import GENEROUS_S
@@ -90,9 +92,12 @@ def test_renamed_node_is_rejected_until_the_old_node_is_gone(master: Master, kub
     declare(master, "new")
     installed = {"minion_id": "old", "leftovers": ["/etc/kubernetes/kubelet.conf"]}
     facts = hosts.facts({"addresses": [ADDRESS], "hostname": "old", **installed})
+    response = build_script_result("new", host_facts, facts)
 
-    with ExitStack() as patches:
-        patch_host_facts(patches, {"new": facts})
+    with (
+        mock.patch.object(SshClient, "run_script", return_value=response),
+        mock.patch.object(SshClient, "try_copy", return_value=""),
+    ):
         [finding] = master.commands.preflight()["findings"]
 
     assert "remove_node old" in finding["remedy"]

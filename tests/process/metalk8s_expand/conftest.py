@@ -15,10 +15,9 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.platform.ssh.target import Target
-from tests.fakes.runner_fixtures import jobs_of, make_runner, missing_files, no_other_runners  # noqa: F401
 from tests.ports import free_port
 from tests.timing import GENEROUS_S
-from tests.unit.metalk8s_expand.conftest import clock, rendered_pillars, silent_port  # noqa: F401
+from tests.unit.metalk8s_expand.conftest import clock, silent_port  # noqa: F401
 
 SSHD = "/usr/sbin/sshd"
 
@@ -127,8 +126,3 @@ def sshd(_running_sshd: Sshd) -> Sshd:
     _running_sshd.trust(_running_sshd.host_key)
     _running_sshd.force(None)
     return _running_sshd
-
-
-@pytest.fixture
-def child_processes() -> None:
-    """Let the runners of ``make_runner`` start real processes."""
