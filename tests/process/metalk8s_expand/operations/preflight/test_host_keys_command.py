@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import getpass
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import mock
@@ -14,57 +13,14 @@ import yaml
 from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.hosts import undeclared_nodes
 from metalk8s_expand.cluster.nodes.manifest import build_manifest
-from metalk8s_expand.commands.preflight import host_keys
-from metalk8s_expand.operations.preflight.render import render_host_keys
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH
 from metalk8s_expand.platform.ssh import host_keys as ssh_host_keys
 from metalk8s_expand.platform.ssh.client import SshClient
 from metalk8s_expand.platform.ssh.host_keys import HostKey, scan_keys
-from tests.fakes.minions import FakeMinions
-from tests.fakes.runner import PILLAR
 from tests.ports import free_port
 from tests.process.metalk8s_expand.conftest import Sshd
 from tests.simulation.cluster import STANDALONE, Cluster
-
-
-class Context:
-    """A fake CommandContext with a declaration, which returns data instead of rendering it."""
-
-    def __init__(self, **ssh: Any) -> None:
-        entry = {**PILLAR["nodes"]["w-1"], "ssh": {"host": "127.0.0.1", **ssh}}
-        self.pillar = {**PILLAR, "nodes": {"w-1": entry}}
-        self.opts = {"cachedir": "/nonexistent"}
-        self.cluster = SimpleNamespace(minions=FakeMinions, ssh=SshClient)
-
-    def read_raw_declaration(self) -> tuple[settings.Settings, dict[str, Any]]:
-        return settings.parse(self.pillar), dict(self.pillar["nodes"])
-
-    def render(self, text: Any, data: dict[str, Any]) -> dict[str, Any]:
-        return data
-
-
-def run_host_keys(**ssh: Any) -> dict[str, Any]:
-    return host_keys(Context(**ssh))  # type: ignore[arg-type]
-
-
-def public(sshd: Sshd) -> str:
-    kind, key, *_ = Path(f"{sshd.host_key}.pub").read_text().split()
-    return f"{kind} {key}"
-
-
-def test_keys_are_lines_for_the_pillar(sshd: Sshd) -> None:
-    data = run_host_keys(port=sshd.port)
-    [key] = data["hosts"]["w-1"]["keys"]
-    assert key["key"] == public(sshd)
-    assert (data["verified"], data["hosts"]["w-1"]["declared"], data["retcode"]) == (False, None, 0)
-    text = render_host_keys(data)
-    assert text.startswith("NOT VERIFIED")
-    assert key["fingerprint"] in text
-    lines = yaml.safe_load(text[text.index("metalk8s_expand:") :])
-    entry = lines["metalk8s_expand"]["nodes"]["w-1"]
-    assert (entry["profile"], entry["ssh"]["host"]) == ("worker", "127.0.0.1"), "a whole entry"
-    declared = entry["ssh"]["host_key"]
-    assert run_host_keys(port=sshd.port, host_key=declared)["hosts"]["w-1"]["declared"] == "same"
+from tests.simulation.examples import TERMINAL
 
 
 @pytest.fixture
@@ -74,6 +30,35 @@ def cluster(tmp_path, simulation):
     cluster.ssh = SshClient()
     Path(cluster.opts["known_hosts_file"]).write_text("")
     return cluster
+
+
+def run_host_keys(cluster: Cluster, **ssh: Any) -> tuple[dict[str, Any], str]:
+    """Return the data and the text for w-1, whose SSH server is on loopback."""
+    cluster.declare("w-1")
+    cluster.pillar["nodes"]["w-1"]["ssh"] = {"host": "127.0.0.1", **ssh}
+    with mock.patch.dict(cluster.opts, TERMINAL):
+        text = cluster.call("host_keys")["text"]
+    return cluster.call("host_keys"), text
+
+
+def public(sshd: Sshd) -> str:
+    kind, key, *_ = Path(f"{sshd.host_key}.pub").read_text().split()
+    return f"{kind} {key}"
+
+
+def test_keys_are_lines_for_the_pillar(sshd: Sshd, cluster: Cluster) -> None:
+    data, text = run_host_keys(cluster, port=sshd.port)
+    [key] = data["hosts"]["w-1"]["keys"]
+    assert key["key"] == public(sshd)
+    assert (data["verified"], data["hosts"]["w-1"]["declared"], data["retcode"]) == (False, None, 0)
+    assert text.startswith("NOT VERIFIED")
+    assert key["fingerprint"] in text
+    lines = yaml.safe_load(text[text.index("metalk8s_expand:") :])
+    entry = lines["metalk8s_expand"]["nodes"]["w-1"]
+    assert (entry["profile"], entry["ssh"]["host"]) == ("worker", "127.0.0.1"), "a whole entry"
+    declared = entry["ssh"]["host_key"]
+    data, _ = run_host_keys(cluster, port=sshd.port, host_key=declared)
+    assert data["hosts"]["w-1"]["declared"] == "same"
 
 
 @pytest.mark.parametrize("has_node", [True, False], ids=["existing Node", "deleted Node"])
@@ -108,23 +93,23 @@ def test_name_of_no_node_is_rejected(cluster, name):
     assert cluster.call("host_keys", name)["retcode"] == 2
 
 
-def test_declared_key_needs_no_line(sshd: Sshd) -> None:
-    text = render_host_keys(run_host_keys(port=sshd.port, host_key=public(sshd)))
+def test_declared_key_needs_no_line(sshd: Sshd, cluster: Cluster) -> None:
+    _, text = run_host_keys(cluster, port=sshd.port, host_key=public(sshd))
     assert text == "w-1: presents its declared key"
 
 
-def test_undeclared_key_of_host_is_named(sshd: Sshd) -> None:
+def test_undeclared_key_of_host_is_named(sshd: Sshd, cluster: Cluster) -> None:
     other = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIPJ0dRLQyBC2Jp2OJ6gSZOOwRZqdW9UzoTzjfjJUk0hH"
-    data = run_host_keys(port=sshd.port, host_key=other)
+    data, text = run_host_keys(cluster, port=sshd.port, host_key=other)
     assert data["hosts"]["w-1"]["declared"] == "other"
-    assert "w-1: does NOT present its declared key" in render_host_keys(data)
+    assert "w-1: does NOT present its declared key" in text
 
 
-def test_host_without_ssh_server_is_reported() -> None:
-    data = run_host_keys(port=free_port())
+def test_host_without_ssh_server_is_reported(cluster: Cluster) -> None:
+    data, text = run_host_keys(cluster, port=free_port())
     assert (data["hosts"], data["retcode"]) == ({}, 4)
     assert "no SSH server offers a host key" in data["unreachable"]["w-1"]["message"]
-    assert "w-1" in render_host_keys(data)
+    assert "w-1" in text
 
 
 def test_text_of_host_that_is_no_key_is_dropped() -> None:
