@@ -7,10 +7,13 @@ relative to itself, wherever it is unpacked. The licenses of the conda packages 
 
 from __future__ import annotations
 
+import io
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 
-from runtime import compatibility, conda, elf, pins, pruning, wheels
+from elftools.elf.elffile import ELFFile
+
+from runtime import compatibility, conda, pins, pruning, wheels
 from runtime.errors import RuntimeBuildError
 
 INTERPRETER = "bin/python3"
@@ -25,7 +28,7 @@ def collect_files(cache: Path) -> dict[str, bytes]:
     a binary would not load on the master.
     """
     files = {
-        path: elf.strip(data) if data.startswith(elf.MAGIC) else data
+        path: _strip(data) if data.startswith(compatibility.ELF_MAGIC) else data
         for path, data in _read_interpreter(cache)
     }
     files.update(_read_licenses(cache))
@@ -33,6 +36,19 @@ def collect_files(cache: Path) -> dict[str, bytes]:
     if problems := compatibility.find_problems(files):
         raise RuntimeBuildError("; ".join(problems))
     return files
+
+
+def _strip(data: bytes) -> bytes:
+    """Return a binary without what follows its last segment: debug data and section headers.
+
+    Unlike that of ``strip``, the result does not depend on the machine or its binutils.
+    """
+    elf = ELFFile(io.BytesIO(data))
+    end = max(segment["p_offset"] + segment["p_filesz"] for segment in elf.iter_segments())
+    header = elf.header.copy()
+    header.update({"e_shoff": 0, "e_shnum": 0, "e_shstrndx": 0})
+    packed: bytes = elf.structs.Elf_Ehdr.build(header)
+    return packed + data[len(packed) : end]
 
 
 def _read_interpreter(cache: Path) -> Iterator[tuple[str, bytes]]:

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import io
 from collections.abc import Mapping
+from typing import NamedTuple
 
-from runtime import elf
+from elftools.common.utils import struct_parse
+from elftools.elf.dynamic import DynamicSegment
+from elftools.elf.elffile import ELFFile
 
+ELF_MAGIC = b"\x7fELF"
 # The libraries of the packages glibc and libgcc, which even a minimal image has.
 SYSTEM_LIBRARIES = frozenset(
     {
@@ -23,6 +28,38 @@ SYSTEM_LIBRARIES = frozenset(
 NEWEST_VERSIONS = {"GLIBC": (2, 28), "GCC": (7, 0, 0)}
 
 
+class Requirements(NamedTuple):
+    # Names of shared libraries, such as ``libc.so.6``.
+    libraries: set[str]
+    # Symbol versions, such as ``GLIBC_2.17``.
+    versions: set[str]
+
+
+def read_requirements(data: bytes) -> Requirements:
+    """Return what the dynamic loader must find to load a file."""
+    elf = ELFFile(io.BytesIO(data))
+    [dynamic] = [each for each in elf.iter_segments() if isinstance(each, DynamicSegment)]
+    _, strings = dynamic.get_table_offset("DT_STRTAB")
+    assert strings is not None
+
+    def read_string(index: int) -> str:
+        return data[strings + index : data.index(b"\0", strings + index)].decode()
+
+    libraries = {read_string(tag["d_val"]) for tag in dynamic.iter_tags("DT_NEEDED")}
+    # pyelftools lists versions only from section headers, which a stripped file does not have.
+    versions = set()
+    _, offset = dynamic.get_table_offset("DT_VERNEED")
+    while offset:
+        library = struct_parse(elf.structs.Elf_Verneed, elf.stream, offset)
+        version_offset = offset + library.vn_aux
+        for _ in range(library.vn_cnt):
+            version = struct_parse(elf.structs.Elf_Vernaux, elf.stream, version_offset)
+            versions.add(read_string(version.vna_name))
+            version_offset += version.vna_next
+        offset = offset + library.vn_next if library.vn_next else None
+    return Requirements(libraries, versions)
+
+
 def find_problems(files: Mapping[str, bytes]) -> list[str]:
     """Return what the binaries need that neither the runtime nor Rocky Linux 8 provides.
 
@@ -30,9 +67,9 @@ def find_problems(files: Mapping[str, bytes]) -> list[str]:
     """
     problems = []
     for path, data in sorted(files.items()):
-        if not data.startswith(elf.MAGIC):
+        if not data.startswith(ELF_MAGIC):
             continue
-        requirements = elf.read_requirements(data)
+        requirements = read_requirements(data)
         for library in sorted(requirements.libraries - SYSTEM_LIBRARIES):
             # The interpreter's RPATH is lib/, and it applies to every library that it loads.
             if f"lib/{library}" not in files:

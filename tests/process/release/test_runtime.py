@@ -12,7 +12,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from bundle import build
-from runtime import compatibility, elf, pins
+from runtime import compatibility, pins
 from tests.once import once
 from tests.process.release.conftest import ARCHIVE_3002, Repository
 
@@ -109,7 +109,7 @@ def test_every_package_has_its_license_text(tree: Path) -> None:
 def test_interpreter_is_stripped_and_needs_glibc(tree: Path) -> None:
     data = (tree / "python/bin/python3").read_bytes()
     assert b".debug_info" not in data
-    requirements = elf.read_requirements(data)
+    requirements = compatibility.read_requirements(data)
     assert {"libc.so.6", "libm.so.6"} <= requirements.libraries
     assert {"GLIBC_2.2.5", "GLIBC_2.17"} <= requirements.versions
 
