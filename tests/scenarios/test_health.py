@@ -270,7 +270,6 @@ class TestCertificates:
 
         result, certificates = check(cluster), cluster.call("status")["certificates"]
 
-        [problem] = result["error"]["problems"]
-        assert "of w-1" in problem
+        assert list_problems(result) == [("certificates-unknown", "w-1")]
         assert len(result["error"]["text"]) < 5_000
         assert ("unknown" in certificates["w-1"], certificates["w-2"]["days_left"]) == (True, 300)

@@ -232,8 +232,8 @@ def find_problems(
     problems = []
     for node, certificates in _drop_duplicate_master(certificates_by_node).items():
         if not isinstance(certificates, Mapping):
-            message = Hint(f"the certificates of {node} are unknown: ", certificates)
-            problems.append(to_problem(message))
+            prefix = f"the certificates of {node} are unknown: "
+            problems.append(Problem("certificates-unknown", certificates, node, prefix))
             continue
         for purpose, entry in _select_known(certificates).items():
             problems.extend(_find_entry_problems(node, purpose, entry, limits, renewal))
@@ -258,7 +258,7 @@ def find_missing_certificates(
 ) -> list[Problem]:
     """Return a message for each node that did not report its kubelet's client certificate."""
     return [
-        to_problem(Hint(f"some certificates of {node} are unknown: ", reason))
+        Problem("certificates-unknown", reason, node, f"some certificates of {node} are unknown: ")
         for node, certificates in _select_responses(certificates_by_node)
         if (reason := _describe_missing_kubelet(node, certificates, saltenvs))
     ]
