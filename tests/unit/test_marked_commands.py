@@ -30,8 +30,6 @@ OWN_COMMAND = "salt-run metalk8s_expand."
 EXEMPT = (
     # It builds our own commands.
     "platform/messages.py",
-    # It marks commands with <code>.
-    "runs/reports/html_template.py",
     # These run without the rest of the library.
     "pillar_guard/isolation.py",
     "platform/remote/reset_host.py",

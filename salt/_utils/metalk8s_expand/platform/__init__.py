@@ -2,7 +2,7 @@
 
 The clients only talk to these systems. Higher tiers decide what to change in the cluster.
 
-Start with what all tiers use. A message is data: ``problems`` gives it a code and a node, ``hints``
-keeps its commands apart, and only ``console`` lays it out. The class of an exception in ``errors``
-sets the exit code. Waiting goes through ``clock``, so that tests can replace it.
+Start with what all tiers use. In ``messages``, a message is data with a code, a node and commands,
+and only ``console`` lays it out. The class of an exception in ``errors`` sets the exit code.
+Waiting goes through ``clock``, so that tests can replace it.
 """

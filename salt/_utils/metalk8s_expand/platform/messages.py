@@ -1,6 +1,8 @@
 """Text for the operator, with its commands, code and node.
 
-Compose with ``Hint("uncordon it: ", command)``: an f-string would lose the command.
+Operators paste commands into a shell, so the console must know where they are to keep each on one
+line. Compose with ``Hint("uncordon it: ", command)``: an f-string would keep only the characters.
+In JSON, text is a plain string, and the key ``commands`` of the same object lists its commands.
 """
 
 from __future__ import annotations
@@ -28,13 +30,6 @@ _SHELL_SPECIAL = re.compile(r'["$`\\!]')
 
 # The code of a message that has no specific one.
 GENERAL_CODE = "general"
-
-
-# Text for the operator, together with the commands that it suggests.
-#
-# Operators paste commands into a shell, so the console must know where they are to keep each on one
-# line. Compose with ``Hint("uncordon it: ", command)``: an f-string would keep only the characters.
-# In JSON, text is a plain string, and the key ``commands`` of the same object lists its commands.
 
 
 class Message(Protocol):

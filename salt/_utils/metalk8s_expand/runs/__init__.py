@@ -7,5 +7,5 @@ lists.
 
 ``operation`` runs one node's ``steps``, and records each in the journal. A step that waits is a
 generator, so ``scheduler`` can interleave the nodes in one thread. An operation ends in a
-``result``, which ``reports`` saves and renders.
+result, which ``reports`` saves and renders.
 """

@@ -125,7 +125,7 @@ class Operation:
         """Run one step of a node by calling ``work``, and add its result to ``self.steps``.
 
         Its start is recorded in the journal. Its start and end are sent on Salt's event bus, and
-        printed if ``step_messages`` has a line for them. An exception from ``work`` is re-raised.
+        printed if ``output.lines`` has a line for them. An exception from ``work`` is re-raised.
         """
         step = definition.name.value
         clock = self.run.clock

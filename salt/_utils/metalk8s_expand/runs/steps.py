@@ -1,6 +1,6 @@
 """Define a step: one unit of the work of adding or removing a node, such as ``drain``.
 
-``expansion/step_table.py`` lists the steps that add a node, and ``removal/step_table.py`` those
+``expansion/steps.py`` lists the steps that add a node, and ``removal/steps.py`` those
 that remove one.
 """
 

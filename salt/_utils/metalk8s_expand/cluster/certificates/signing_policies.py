@@ -250,7 +250,7 @@ def _list_alternative_names(subject: Subject, purpose: CertificateTemplate) -> l
 # The locations of kubeconfigs, and of the certificates that only MetalK8s nodes have.
 #
 # Each table maps a certificate's purpose to its path relative to ``/etc``. As in
-# ``signing_policies.PATHS``, certificate paths have no file extension.
+# ``PATHS``, certificate paths have no file extension.
 
 
 def get_authority_purpose(kubeconfig: str) -> str:

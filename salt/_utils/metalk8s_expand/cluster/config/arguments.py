@@ -1,4 +1,7 @@
-"""Parse the arguments of runner functions, and select declared nodes by name, glob and profile."""
+"""Parse the arguments of runner functions, and select declared nodes by name, glob and profile.
+
+A selection that matches no node is an error.
+"""
 
 from __future__ import annotations
 
@@ -101,11 +104,6 @@ def find_unknown_arguments(given: Iterable[str], known: Collection[str]) -> list
         for key in given
         if key not in known
     ]
-
-
-# Select declared nodes by name, glob and profile.
-#
-# A selection that matches no node is an error.
 
 
 @dataclass(frozen=True)

@@ -326,7 +326,7 @@ def recall_host_key(name: str, ssh: SshSpec, shared: RosterSettings) -> str | No
 
 
 def save_vouched_key(node: NodeSpec, key: str, shared: RosterSettings) -> None:
-    """Keep a key from ``vouched_keys``. A resumed removal needs it when the minion is gone."""
+    """Keep a key that a minion vouched for. A resumed removal needs it without the minion."""
     path = _locate_vouched_key(node.name, node.ssh, shared)
     # The file only serves this host, whatever ssh_config calls it.
     cache.store_file(shared.declared_keys, path.name, f"* {key}\n")

@@ -1,4 +1,7 @@
-"""Decide from an observation which node a machine is, and whether a node is still running."""
+"""Decide from an observation which node a machine is, and whether a node is still running.
+
+Removals, replacements, the preflight and ``health`` all ask here, so that they cannot disagree.
+"""
 
 from __future__ import annotations
 
@@ -89,11 +92,6 @@ class HostObservation:
     ports: Mapping[tuple[str, int], int] = field(default_factory=dict)
     # The machines at those of them where sshd listens.
     logins: Mapping[str, HostInventory] = field(default_factory=dict)
-
-
-# Decide which node a machine is, and whether a node is still running.
-#
-# Removals, replacements, the preflight and ``health`` all ask here, so that they cannot disagree.
 
 
 class Identity(Enum):

@@ -1,4 +1,8 @@
-"""Decide which Pods a drain evicts, which workloads they belong to, and why one is not Ready."""
+"""Decide which Pods a drain evicts, which workloads they belong to, and why one is not Ready.
+
+The rules are those of ``kubectl drain``. Static Pods stop with their host, and a DaemonSet would
+recreate its Pod, so a drain ignores both.
+"""
 
 from __future__ import annotations
 
@@ -35,12 +39,6 @@ MAX_NAME_LENGTH = 253
 
 # These events quote the output of a program, which may contain a secret.
 _OUTPUT_EVENTS = ("Unhealthy", "ProbeWarning", "FailedPostStartHook")
-
-
-# Decide which Pods a drain evicts, and which workloads they belong to.
-#
-# The rules are those of ``kubectl drain``. Static Pods stop with their host, and a DaemonSet would
-# recreate its Pod, so a drain ignores both.
 
 
 class Owner(NamedTuple):

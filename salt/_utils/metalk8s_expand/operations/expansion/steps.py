@@ -88,12 +88,6 @@ def drain_node(expansion: Expansion, node: NodeSpec) -> Task[str]:
     return summary
 
 
-# The functions that carry out the steps of an expansion.
-#
-# ``step_table.py`` lists the steps in order. All steps share one ``Expansion``, which holds the
-# results so far.
-
-
 def wait_for_control_plane(expansion: Expansion, node: NodeSpec) -> Task[None]:
     """Wait until it is safe for this control-plane node to join. Raises QuorumError on timeout.
 
@@ -432,7 +426,7 @@ HEALTH_STEP = Step(
     run=wait_for_control_plane,
     changes=False,
 )
-# ``planning/host_preparation.py`` plans this step, once the deployment has been inspected.
+# ``planning/builder.py`` plans this step, once the deployment has been inspected.
 PREPARE_STEP = Step(
     name=StepName.PREPARE,
     purpose="a new host has its minion, packages and images; the cluster is unchanged",

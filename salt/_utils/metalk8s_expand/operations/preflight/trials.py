@@ -1,4 +1,9 @@
-"""Try on a host what its deployment will do: copy a file, resolve packages and run its checks."""
+"""Try on a host what its deployment will do: copy a file, resolve packages and run its checks.
+
+Both depend on the host's facts, and leave nothing behind. A trial that does not apply returns
+None.
+"""
+
 from __future__ import annotations
 
 import json
@@ -29,12 +34,6 @@ DNF_TIMEOUT_S = 180
 
 # This is not a ``CheckName``: the deployment does not let other hosts skip these checks either.
 CHECK = "deployment"
-
-
-# Try on a host what its deployment will do: copy a file, and resolve the packages.
-#
-# Both depend on the host's facts, and leave nothing behind. A trial that does not apply returns
-# None.
 
 
 if TYPE_CHECKING:

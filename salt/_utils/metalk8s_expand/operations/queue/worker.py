@@ -1,6 +1,7 @@
 """Process the queue, one expansion at a time.
 
-Any minion can send a request, for example at every boot, so one only ever adds a new node.
+"Worker" here means this queue consumer, not a Kubernetes worker node. A request is due if it is
+new, or if its retry delay has passed and it has attempts left.
 """
 
 from __future__ import annotations
@@ -63,12 +64,6 @@ RawReport = dict[str, Any]
 RunExpansion = Callable[[Sequence[str], float, SelectPlan], RawReport]
 
 DEPLOYED_CODE = "node-already-deployed"
-
-
-# Process the queue of requests to add nodes, one expansion at a time.
-#
-# "Worker" here means this queue consumer, not a Kubernetes worker node. A request is due if it is
-# new, or if its retry delay has passed and it has attempts left.
 
 
 class WorkerResult(TypedDict):

@@ -164,11 +164,6 @@ def _format_declaration(node_roles: set[str]) -> str:
     return f"roles: [{', '.join(role for role in roles.KNOWN if role in node_roles)}]"
 
 
-# Find the Pods that a change to a Node displaces.
-#
-# Neither a taint nor a label respects disruption budgets, so these Pods have to be drained first.
-
-
 @dataclass(frozen=True)
 class SchedulingChange:
     """A Node before and after a change of its labels and taints."""

@@ -1,9 +1,9 @@
-"""Remove nodes from the cluster. Start at ``workflow`` and ``step_table``.
+"""Remove nodes from the cluster. Start at ``workflow`` and ``steps``.
 
-``workflow`` gets a plan from ``planning``, and ``scheduler`` takes each node through its steps.
-Their functions are in ``drain``, ``etcd_steps`` and ``steps``, which wipes a host through
-``host_reset``. A drain can outlast the facts behind the plan, so ``safety_checks`` repeats its
-checks before each destructive step. Finally, ``cleanup`` updates the rest of the cluster.
+``workflow`` gets a plan from ``planning``, and ``scheduler`` takes each node through its steps,
+which use ``drain``, ``etcd_steps`` and ``host_reset``. A drain can outlast the facts behind the
+plan, so ``safety_checks`` repeats its checks before each destructive step. Finally, ``cleanup``
+updates the rest of the cluster.
 
 ``operation`` has the state that the steps share: a ``Batch`` for the run, and a ``Removal`` for
 each node.

@@ -44,11 +44,6 @@ _NUMBER = re.compile(r"(?<![a-f])[a-f]*[0-9][0-9a-f]*")
 _NAME_PLACEHOLDER = "\0"
 
 
-# Group messages that differ only in the node they are about.
-#
-# When hundreds of nodes fail for the same reason, the operator should read that reason once.
-
-
 def format_group_label(names: Collection[str], longest: int, noun: str = " nodes") -> str:
     """Return a label such as ``w-[1-20] (20 nodes)``, cut to about ``longest`` characters."""
     label = format_names(list(names), longest)

@@ -1,4 +1,8 @@
-"""The fields of Kubernetes objects, the functions that read them, and the components' ports."""
+"""The fields of Kubernetes objects, the functions that read them, and the components' ports.
+
+The objects stay the dictionaries that the API returned, so unknown fields survive a round trip.
+These types only let mypy check the keys. The API omits empty fields, so every key is optional.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +23,6 @@ LEASE_NAME = "metalk8s-expand"
 API_PORT = 6443
 KUBELET_PORT = 10250
 KUBE_PROXY_PORT = 10256
-
-
-# The fields of Kubernetes objects that this project reads.
-#
-# The objects stay the dictionaries that the API returned, so unknown fields survive a round trip.
-# These types only let mypy check the keys. The API omits empty fields, so every key is optional.
 
 
 class OwnerReference(TypedDict, total=False):

@@ -1,7 +1,7 @@
 """Read the public material of this host's certificates, without parsing any certificate.
 
 That is the certificates in files and kubeconfigs, the public key of each private key, and the
-certificates that local ports serve. ``certificates/material.py`` interprets it, on this host or on
+certificates that local ports serve. ``certificates/x509.py`` interprets it, on this host or on
 the master. No result or error message quotes a private key or a kubeconfig.
 
 Minions without the library load this file too, so it must remain a single file that runs on Python

@@ -1,4 +1,7 @@
-"""Check whether the Salt master can handle the deployments, minions and job results of a run."""
+"""Check whether the Salt master can handle the deployments, minions and job results of a run.
+
+A deployment is the orchestration that installs one node. Each runs in a process on the master.
+"""
 
 from __future__ import annotations
 
@@ -34,11 +37,6 @@ _HARD_OPEN_FILE_LIMIT = re.compile(r"^Max open files\s+\S+\s+(\d+)", re.MULTILIN
 
 # The result of a deployment is a few hundred kilobytes.
 MAX_RESULT_BYTES = 1024 * 1024
-
-
-# Estimate how many concurrent deployments and connected minions the Salt master can handle.
-#
-# A deployment is the orchestration that installs one node. Each runs in a process on the master.
 
 
 @dataclass(frozen=True)

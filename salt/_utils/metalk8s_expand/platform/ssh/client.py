@@ -1,4 +1,9 @@
-"""Run commands and scripts on hosts over OpenSSH, copy a file to them, and fetch their keys."""
+"""Run commands and scripts on hosts over OpenSSH, copy a file to them, and fetch their keys.
+
+salt-ssh gets the same options from the roster, so a check here predicts whether
+salt-ssh will work. A healthy host needs a single ``ssh`` process, even for a Python script,
+because the host's shell selects the interpreter. Failures are diagnosed afterwards.
+"""
 
 from __future__ import annotations
 
@@ -83,13 +88,6 @@ SCAN_OPTIONS = (
     "ForwardAgent=no",
     "PermitLocalCommand=no",
 )
-
-
-# Run a command on a host over OpenSSH, with a timeout.
-#
-# salt-ssh gets the same options from the roster, so a check here predicts whether
-# salt-ssh will work. A healthy host needs a single ``ssh`` process, even for a Python script,
-# because the host's shell selects the interpreter. Failures are diagnosed afterwards.
 
 
 def run(

@@ -1,6 +1,7 @@
 """The progress lines of a run, which the journal also stores.
 
-Only notable steps announce their start or end.
+Only a step that takes a while announces its start, and only one that the operator would want to
+know about announces its end. The debug log and the report list every step.
 """
 
 from __future__ import annotations
@@ -17,11 +18,6 @@ from metalk8s_expand.runs.steps import StepName
 
 # Takes the place of the node name in a line about the cluster as a whole.
 CLUSTER = "cluster"
-
-
-# The lines of progress output that are printed while nodes are added or removed.
-#
-# They are also stored in the journal, so that other processes can follow the run.
 
 
 @dataclass(frozen=True)
@@ -51,12 +47,6 @@ def format_timer(seconds: float) -> str:
     """Format a duration as minutes and seconds, such as ``01:05``."""
     minutes, whole_seconds = divmod(max(0, round(seconds)), 60)
     return f"{minutes:02d}:{whole_seconds:02d}"
-
-
-# Choose the progress lines that announce the start and the end of a step.
-#
-# Only a step that takes a while announces its start, and only one that the operator would want to
-# know about announces its end. The debug log and the report list every step.
 
 
 class FixedResult(StrEnum):

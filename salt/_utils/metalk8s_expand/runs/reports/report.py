@@ -1,4 +1,8 @@
-"""What a run collects for its report: results, phases and the cluster's state."""
+"""What a run collects for its report: results, phases and the cluster's state.
+
+The keys of their JSON form are part of the public interface. Times are in seconds, and
+``started`` counts from the epoch.
+"""
 
 from __future__ import annotations
 
@@ -101,12 +105,6 @@ def add_note(report: dict[str, Any], note: Problem) -> None:
     """Add a note to a report that is already in its JSON form."""
     report["notes"] = [*report["notes"], note.text]
     report["note_details"] = [*report.get("note_details", ()), note.as_dict()]
-
-
-# The results of adding or removing nodes: for each step, for each node and for the whole run.
-#
-# The keys of their JSON form are part of the public interface. Times are in seconds, and
-# ``started`` counts from the epoch.
 
 
 def build_skip_note(node: str, reason: Text) -> Problem:

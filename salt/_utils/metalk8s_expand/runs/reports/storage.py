@@ -1,4 +1,7 @@
-"""Save the reports of runs, and of attempts: commands that were refused, crashed or were killed."""
+"""Save the reports of runs, and of attempts: commands that were refused, crashed or were killed.
+
+A report is only for later reference, so a failure to collect or save it never fails the run.
+"""
 
 from __future__ import annotations
 
@@ -194,11 +197,6 @@ def _list_files(opts: Mapping[str, Any], run_id: str = "*", last_run: str = "*")
 def _delete(path: Path) -> None:
     with suppress(OSError):
         path.unlink()
-
-
-# Save the report of a run on the master, as JSON and as HTML.
-#
-# A report is only for later reference, so a failure to collect or save it never fails the run.
 
 
 def read_cluster_state(cluster: ClusterContext) -> ClusterStateData | None:

@@ -1,6 +1,8 @@
 """The input and the result of a preflight check.
 
-A host fact that is unknown is None; the result of an attempt is its error, or an empty string.
+A preflight check tests whether a host is fit to become a node. It reads the facts gathered on
+that host over SSH, the facts of the cluster that the host will join, and an index of the
+identifiers and clocks of all new hosts and existing Nodes.
 """
 
 from __future__ import annotations
@@ -73,13 +75,6 @@ FACT_DESCRIPTIONS: Mapping[str, str] = {
     "uid": "SSH user ID",
     "workload_paths": "connectivity in the workload plane",
 }
-
-
-# The input and the result of a preflight check.
-#
-# A preflight check tests whether a host is fit to become a node. It reads the facts gathered on
-# that host over SSH, the facts of the cluster that the host will join, and an index of the
-# identifiers and clocks of all new hosts and existing Nodes.
 
 
 class Severity(StrEnum):
