@@ -293,6 +293,16 @@ class TestPreemption:
             assert_stopped_intact(cluster, report)
             assert list_unrecovered(report) == ["batch"]
 
+    def test_one_consent_covers_the_victim_and_another_workload(self, operator, cluster):
+        cluster.replica_sets.start("local", "w-1", fault="no image")
+
+        outcome = operator.execute("remove_node w-1 drain_timeout_s=20")
+
+        [accept] = [line for line in outcome.error_advice if "accept_loss" in line]
+        report = operator.execute(accept).report
+        assert report["retcode"] == 0
+        assert {loss["name"] for loss in report["accepted_losses"]} == {"ns/batch", "ns/local"}
+
     def test_victim_that_finds_room_blocks_nothing(self, operator, cluster):
         cluster.after(30, cluster.replica_sets.repair)
 

@@ -11,6 +11,7 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -27,7 +28,12 @@ from metalk8s_expand.cluster.workloads.recovery import PodFilter
 from metalk8s_expand.cluster.workloads.recovery_rules import Baseline, Disturbance
 from metalk8s_expand.platform.clock import Pending, Task, Wait, retry
 from metalk8s_expand.platform.console.formatting import format_count
-from metalk8s_expand.platform.errors import ConflictError, DeadlineError, DeployError
+from metalk8s_expand.platform.errors import (
+    ConflictError,
+    DeadlineError,
+    DeployError,
+    UnreachableError,
+)
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject
 from metalk8s_expand.platform.messages import Hint, Problem, Text
 from metalk8s_expand.runs.context import RunContext
@@ -166,7 +172,11 @@ class Drain:
 
         def explain(problems: Sequence[Problem]) -> Sequence[Problem]:
             nonlocal reasons
-            reasons = self._find_shortages(waiting, reads_events=True) or reasons
+            # The suggested consent has to cover the victims, too.
+            with suppress(UnreachableError), run.keep_alive():
+                run.workloads.add_victims(run.cluster.kube, [self.node], run.clock)
+                self.save()
+            reasons = self._find_shortages(self.disturbance.awaited, reads_events=True) or reasons
             run.workloads.stalled.update(reasons)
             return self._describe(reasons) or problems
 
