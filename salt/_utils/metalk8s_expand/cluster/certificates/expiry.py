@@ -312,7 +312,8 @@ def _find_entry_problems(
 ) -> Iterator[Problem]:
     label = f"certificate {purpose} of {node}"
     if "error" in entry:
-        yield to_problem(f"{label}: {entry['path']}: {entry['error']}")
+        message = f"{entry['path']}: {entry['error']}"
+        yield Problem("certificates-unknown", message, node, f"{label}: ")
     elif _has_key_problem(purpose, entry):
         yield to_problem(f"{label}: {entry['path']}: its key {entry['key']}")
 

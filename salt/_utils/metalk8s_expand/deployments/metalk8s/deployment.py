@@ -278,11 +278,11 @@ class MetalK8s(Deployment):
 
     def describe_renewal(self, cluster: ClusterContext, version: str) -> Renewal:
         sls = releases.RENEW_CERTS.resolve(cluster.files.has_sls, version)
-        command = f"salt-run state.orchestrate {sls} saltenv={format_saltenv(version)}"
+        command = Command(f"salt-run state.orchestrate {sls} saltenv={format_saltenv(version)}")
 
         def build_command(node: str, path: str) -> Command:
             pillar = json.dumps({"orchestrate": {"target": node, "certificates": [path]}})
-            return Command(f"{command} pillar={shlex.quote(pillar)}")
+            return Command(f"{command.text} pillar={shlex.quote(pillar)}")
 
         return Renewal(
             build_command,

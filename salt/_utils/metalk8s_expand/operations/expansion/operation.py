@@ -35,7 +35,7 @@ MINION_LOG = "/var/log/salt/minion on the node"
 
 
 @dataclass
-class NodeState:
+class NodeProgress:
     """What the steps of one node have found and done so far."""
 
     # The preflight's facts about its host, if it has the etcd role.
@@ -66,7 +66,7 @@ class Expansion(Operation):
     orchestrations: Orchestrations = field(kw_only=True)
     # Detects whether kubelets have renewed their Leases since the run started.
     heartbeats: HeartbeatWatch = field(kw_only=True)
-    nodes: defaultdict[str, NodeState] = field(default_factory=lambda: defaultdict(NodeState))
+    nodes: defaultdict[str, NodeProgress] = field(default_factory=lambda: defaultdict(NodeProgress))
     # Nodes that an earlier run has begun to add, without reporting their follow-up.
     resumed: frozenset[str] = frozenset()
     # The peer URLs of the plan's learners that have yet to be cleaned up, by node.

@@ -2,7 +2,8 @@
 
 dnf uses the host's configuration, plus the cluster's repositories. Its cache, state and logs go to
 a temporary directory. The script runs on Python 3.6 with only the standard library. Its argument is
-built in ``preflight/trials.py``, and ``DnfResult`` in ``preflight/checks/context.py`` is its output.
+built in ``preflight/trials.py``, and ``DnfResult`` in ``preflight/checks/context.py`` is its
+output.
 """
 
 import sys
