@@ -48,7 +48,7 @@ import time
 
 sys.path.insert(0, {str(extension.LIBRARY)!r})
 
-from metalk8s_expand.platform.salt.states import orchestration_result, orchestrations
+from metalk8s_expand.platform.salt import orchestration_result, orchestrations
 
 
 def start():

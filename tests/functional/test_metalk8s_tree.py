@@ -68,10 +68,10 @@ CHAIN = (
     + """
 import time
 import salt.client
-from metalk8s_expand.platform.salt.states import orchestrations
+from metalk8s_expand.platform.salt import orchestrations
 from metalk8s_expand.platform.salt.file_server import FileServer
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.platform.salt.states import orchestration_result
+from metalk8s_expand.platform.salt import orchestration_result
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION
 from metalk8s_expand.operations.preflight.cluster_checks import find_saltenv_blockers
 

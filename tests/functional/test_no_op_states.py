@@ -27,7 +27,7 @@ on failure:
 """
 PROGRAM = """
 import time
-from metalk8s_expand.platform.salt.states import orchestration_result, orchestrations
+from metalk8s_expand.platform.salt import orchestration_result, orchestrations
 jobs = orchestrations.Orchestrations(opts)
 pillar = {"orchestrate": {"metalk8s_expand_overrides": {"last": {"name": "DONE"}}}}
 job = jobs.generate_job_id()

@@ -5,6 +5,7 @@ The tests check changes, comments and the exit code of salt-run.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from functools import cache
 from typing import Any
@@ -87,7 +88,7 @@ class TestOurs:
             None,
             {"w-1": ["register"]},
         ), state
-        assert "metalk8s_expand.expand plan=" in state["comment"]
+        assert re.search(r"metalk8s_expand.expand .*plan=", state["comment"])
         assert "1 unchanged" in state["comment"]
         assert version is None
 

@@ -311,12 +311,12 @@ def test_missing_route_and_name_service_are_reported(tmp_path: Path) -> None:
     setup = [f"mount --bind {tmp_path}/{name} /etc/{name}" for name in ("resolv.conf", "hosts")]
     code = """
 import json, socket
-from metalk8s_expand.platform.ssh import command
+from metalk8s_expand.platform.ssh import client
 from metalk8s_expand.platform.ssh.client import SshClient
 from metalk8s_expand.platform.ssh.client import Target
 from metalk8s_expand.operations.preflight.ssh import check_ssh
 # The diagnosis starts `ssh -G`, which must not time out on a busy machine.
-command.DIAGNOSIS_TIMEOUT_S = 60
+client.DIAGNOSIS_TIMEOUT_S = 60
 name_server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 name_server.bind(("127.0.0.1", 53))
 hosts = [Target("v4", "192.0.2.1"), Target("v6", "2001:db8::1"), Target("name", "host.example")]

@@ -201,7 +201,7 @@ def test_directory_that_is_not_writable_is_reported(
 UNSEEN = """
 import json, sys, time
 import salt.config
-from metalk8s_expand.platform.salt.states import orchestrations
+from metalk8s_expand.platform.salt import orchestrations
 orchestrations.running_jobs.list_runners = lambda opts: []
 orchestrations.PROCESS_SCAN_INTERVAL_S = orchestrations.DEAD_JOB_GRACE_S = 0.1
 jobs = orchestrations.Orchestrations(salt.config.master_config(sys.argv[1]))
