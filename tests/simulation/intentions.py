@@ -27,6 +27,8 @@ class Intentions:
         self._leaving = set()
         # Those of them that are only to go if the node of this name takes their place.
         self._successors = {}
+        # A killed removal may not have overruled the replacement before it.
+        self._possibly_replaced = set()
         # The nodes past the point of no return, which nobody has added since.
         self.possibly_removed = set()
         # The host that each of them was declared with, or None.
@@ -102,6 +104,10 @@ class Intentions:
                 # Once the old node is gone, a reused name stands for its successor.
                 is_taken_over = ("node created", name, False) in outcome.events
                 self._successors[name] = None if is_taken_over else outcome.new_name
+                if self._successors[name]:
+                    self._possibly_replaced.add(name)
+                elif outcome.report or is_taken_over:
+                    self._possibly_replaced.discard(name)
         if outcome.exit_code != 0:
             self._leaving |= (changed & self._unwanted) - self._named
         self._leaving -= set(filter(cluster.is_removed, self._leaving))
@@ -120,7 +126,7 @@ class Intentions:
 
     @property
     def has_unfinished_replacement(self):
-        return any(map(self._successors.get, self.possibly_leaving))
+        return bool(self._possibly_replaced & self.possibly_leaving)
 
     @property
     def possibly_left_out(self):

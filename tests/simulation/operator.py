@@ -273,6 +273,14 @@ class Operator:
                 entry = {"profile": "control-plane", "address": machine.address, "ssh": login}
                 cluster.pillar["nodes"][arguments[0]] = entry
 
+    def _remove_taints(self, outcome):
+        """Take the taints that its replacement would lack off the old node."""
+        for key in re.findall(r"taint:([^,\s]+)", " ".join(outcome.error_advice)):
+            self.story.append(f"$ kubectl taint node {outcome.names[0]} {key}-")
+            node = self.cluster.node(outcome.names[0])
+            node["spec"]["taints"] = [each for each in node["spec"]["taints"] if each["key"] != key]
+            self.cluster.kube.changed(node)
+
     def _use_kubectl(self, outcome):
         """Lift the cordons that an error names as its cause. Return whether there were any."""
         uncordons = _select_manual_commands(outcome, "kubectl uncordon ")
@@ -348,6 +356,7 @@ class Operator:
         self._use_salt_key(outcome)
         self._restore_login(outcome)
         self._declare_successor(outcome)
+        self._remove_taints(outcome)
         for error in outcome.errors:
             if COPY_ADDRESS in error["text"]:
                 self.story.append("the copy is scrapped")
