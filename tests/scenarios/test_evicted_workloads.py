@@ -12,6 +12,7 @@ from tests.fakes.pods import EMPTY, pod
 from tests.simulation import situations
 from tests.simulation.cluster import METALK8S
 from tests.simulation.events import select_destructive
+from tests.simulation.machines import KUBELET
 from tests.simulation.outcomes import select_ours
 from tests.simulation.replica_sets import DNS, FAULTS, NO_IMAGE, NO_ROOM, QUOTA
 
@@ -328,6 +329,19 @@ class TestPreemption:
         cluster.after(3, lambda: cluster.replica_sets._preempt("other", other))
 
         assert cluster.remove("w-1")["retcode"] == 0
+
+
+def test_repeated_replacement_wipes_no_host_while_its_successor_is_down(cluster):
+    cluster.declare("cp-9")
+    command = "replace_node cp-1 new=cp-9 drain_timeout_s=20"
+    cluster.run_until_killed(command, lambda: cluster.nodes_with("voter removed"))
+    cluster.stop_kubelet("cp-9")
+
+    assert read_error(cluster.run(command))["code"] == "replacement-not-ready"
+    assert not cluster.nodes_with("wiped")
+
+    cluster.start("cp-9", KUBELET)
+    assert (cluster.run(command)["retcode"], cluster.nodes_with("wiped")) == (0, ["cp-1"])
 
 
 @pytest.mark.parametrize("old", ["w-1", "cp-1"])
