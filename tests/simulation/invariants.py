@@ -218,7 +218,12 @@ def _is_goal_undone(cluster, outcome):
 
 
 def reports_health_truthfully(cluster, outcome):
-    if outcome.command == "health" and outcome.exit_code == 0:
+    # A host can die just after its last check.
+    if (
+        outcome.command == "health"
+        and outcome.exit_code == 0
+        and not _has_fault(outcome, HOST_DIES)
+    ):
         yield from goals.check_health(cluster)
 
 

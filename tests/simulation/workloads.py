@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import NamedTuple
 
+from metalk8s_expand.cluster.nodes.cordon import is_cordoned
 from tests.fakes.pods import pod
 from tests.simulation.machines import KUBELET
 from tests.simulation.storage import OUT_OF_SERVICE
@@ -127,6 +128,8 @@ class Workloads:
         nodes = self._kube.nodes_by_name
         live = nodes.keys() - self._kube.dead_kubelets
         self.in_service = {name for name in live if _accepts_pods(nodes[name])}
+        # A taint may keep Pods off a verified node until long after its deployment.
+        self._new -= {name for name in nodes if not is_cordoned(nodes[name])} - self.unverified
 
     def note_registration(self, name):
         entry = self._cluster.pillar["nodes"].get(name)
