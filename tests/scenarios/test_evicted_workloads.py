@@ -281,8 +281,9 @@ def test_pods_of_a_deleted_node_are_drained_too(operator, cluster):
 
 
 class TestPreemption:
-    @pytest.fixture(autouse=True)
-    def _workloads(self, cluster):
+    @pytest.fixture(autouse=True, params=["events.k8s.io", "core"])
+    def _workloads(self, cluster, request):
+        cluster.replica_sets.sends_core_events = request.param == "core"
         cluster.replica_sets.start("batch", "cp-1", "cp-2")
         cluster.replica_sets.start("shop", "w-1")
         cluster.replica_sets.sets["shop"].preempts = "batch"

@@ -51,6 +51,8 @@ class ReplicaSets:
         self.released = set()
         # By cordoned node, how many Ready Pods each workload had before it lost one to the drain.
         self.disturbed = {}
+        # The scheduler falls back to these if it starts before its API server.
+        self.sends_core_events = False
 
     def start(
         self, name, *nodes, fault="", kind="ReplicaSet", group="apps", plural="replicasets", **spec
@@ -163,10 +165,14 @@ class ReplicaSets:
         event = {
             "metadata": references[0],
             "involvedObject": references[0],
-            "related": references[1],
             "reason": "Preempted",
-            "eventTime": format_micro_time(self._cluster.clock.now()),
+            "message": f"Preempted by pod {preemptor['metadata']['uid']} on node NODE",
         }
+        time = format_micro_time(self._cluster.clock.now())
+        if self.sends_core_events:
+            event["lastTimestamp"] = f"{time.partition('.')[0]}Z"
+        else:
+            event |= {"related": references[1], "eventTime": time}
         self._kube.put(EVENTS.format(namespace), event)
 
     def settle(self):

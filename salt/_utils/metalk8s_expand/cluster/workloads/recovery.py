@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cache, partial
 
 from metalk8s_expand.cluster.nodes.termination import is_terminating
 from metalk8s_expand.cluster.workloads import drain_rules, owners, recovery_rules
@@ -26,7 +26,7 @@ from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube, read_latest_events, read_time
-from metalk8s_expand.platform.kubernetes.objects import PodObject, parse_timestamp
+from metalk8s_expand.platform.kubernetes.objects import PodObject, get_uid, parse_timestamp
 
 # The API server cuts a ``generateName`` to this length, before it appends five characters.
 MAX_PREFIX_LENGTH = 58
@@ -186,9 +186,21 @@ def _add_victims(
     events = [event for event in events if read_time(event) > disturbance.checked_until]
     victims: dict[Owner, Baseline] = {}
     samples = []
+    list_pods = cache(partial(owners.list_pods, kube, selector=""))
+
+    def find_preemptor(event: JsonObject, watched: Collection[Owner]) -> PodObject | None:
+        if event.get("related"):
+            return _find_relative(kube, event["related"])
+        # A scheduler that has started before its API server sends events of the older API. Only
+        # their message names the preemptor, by its UID.
+        words = str(event.get("message")).split()
+        pods = (pod for each in {owner.namespace for owner in watched} for pod in list_pods(each))
+        return next((pod for pod in pods if get_uid(pod) in words), None)
+
     for event in events:
-        preemptor = _find_relative(kube, event.get("related") or {})
-        if not preemptor or get_workload(preemptor) not in {*disturbance.workloads, *victims}:
+        watched = {*disturbance.workloads, *victims}
+        preemptor = find_preemptor(event, watched)
+        if not preemptor or get_workload(preemptor) not in watched:
             continue
         reference = event["involvedObject"]
         sample = _find_relative(kube, reference) or {"metadata": reference, "spec": {}}
