@@ -19,10 +19,10 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.workloads.drain_rules import select_pods_to_evict
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.traits import UNLIST_MASTER
-from metalk8s_expand.operations.expansion.diagnosis import NodeDiagnosis, RoleChange
 from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
 from metalk8s_expand.operations.expansion.planning.plan import Plan
+from metalk8s_expand.operations.expansion.planning.repair_rules import NodeDiagnosis, RoleChange
 from metalk8s_expand.operations.learners import Learner
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.registration.blockers import SchedulingChange

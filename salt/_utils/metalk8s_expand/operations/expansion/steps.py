@@ -27,7 +27,6 @@ from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.traits import EtcdJoin
 from metalk8s_expand.operations.expansion import cordons, deploy
 from metalk8s_expand.operations.expansion.deploy import run_orchestration
-from metalk8s_expand.operations.expansion.diagnosis import NodeDiagnosis, RoleChange
 from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.operation import (
     RETRY_HINT,
@@ -35,6 +34,7 @@ from metalk8s_expand.operations.expansion.operation import (
     ensure_not_terminating,
 )
 from metalk8s_expand.operations.expansion.planning import refusals
+from metalk8s_expand.operations.expansion.planning.repair_rules import NodeDiagnosis, RoleChange
 from metalk8s_expand.operations.expansion.roles import label_node, revert_roles
 from metalk8s_expand.operations.expansion.verify import pod_verification
 from metalk8s_expand.operations.expansion.verify.node_verification import verify_node

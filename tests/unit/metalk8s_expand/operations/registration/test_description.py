@@ -20,9 +20,9 @@ from metalk8s_expand.cluster.config.node_entry import NodeDefaults
 from metalk8s_expand.cluster.nodes import manifest, roles
 from metalk8s_expand.cluster.nodes.manifest import OwnedFields
 from metalk8s_expand.cluster.nodes.roles import PROFILES, Profile, Taint
-from metalk8s_expand.operations.expansion.diagnosis import NodeDiagnosis
 from metalk8s_expand.operations.expansion.planning.builder import build_plan
 from metalk8s_expand.operations.expansion.planning.plan import Plan
+from metalk8s_expand.operations.expansion.planning.repair_rules import NodeDiagnosis
 from metalk8s_expand.operations.registration.description import (
     GeneratedPillar,
     describe_nodes,

@@ -15,8 +15,8 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.cluster.workloads.recovery_rules import load_disturbance
 from metalk8s_expand.deployments.interface.traits import Traits
-from metalk8s_expand.operations.expansion.diagnosis import NodeDiagnosis
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
+from metalk8s_expand.operations.expansion.planning.repair_rules import NodeDiagnosis
 from metalk8s_expand.operations.expansion.steps import (
     EXPANSION_STEPS,
     NEVER_DEPLOYED,

@@ -15,11 +15,11 @@ from metalk8s_expand.cluster.nodes.heartbeats import find_unresponsive_kubelets
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.deployments.health import verification, versions
-from metalk8s_expand.operations.expansion.diagnosis import NodeDiagnosis
 from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.expansion.planning.repair_rules import (
     LastDeployment,
+    NodeDiagnosis,
     advise_on_repair,
     advise_on_unreachable_host,
     explain_unfinished_deployment,

@@ -26,7 +26,7 @@ from metalk8s_expand.deployments.interface.traits import (
     EtcdJoin,
     Traits,
 )
-from metalk8s_expand.operations.expansion.diagnosis import RoleChange
+from metalk8s_expand.operations.expansion.planning.repair_rules import RoleChange
 from metalk8s_expand.operations.preflight.findings import PreflightData, PreflightResult
 from metalk8s_expand.operations.registration.blockers import (
     REDEPLOY_REQUIRED_CODE,

@@ -20,7 +20,6 @@ from metalk8s_expand.deployments.health.pod_network import ANY_CONDITION
 from metalk8s_expand.deployments.interface.deployment import AdjustmentPlan
 from metalk8s_expand.deployments.interface.traits import Adjustments, Traits
 from metalk8s_expand.deployments.resolver import find_role_blockers, resolve_deployment
-from metalk8s_expand.operations.expansion.diagnosis import NodeDiagnosis
 from metalk8s_expand.operations.expansion.installers import get_installer, group_by_installer
 from metalk8s_expand.operations.expansion.planning import host_conflicts, refusals
 from metalk8s_expand.operations.expansion.planning.builder import build_plan, inspect_new_hosts
@@ -30,7 +29,7 @@ from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
     read_unfinished_deployments,
 )
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
-from metalk8s_expand.operations.expansion.planning.repair_rules import LastDeployment
+from metalk8s_expand.operations.expansion.planning.repair_rules import LastDeployment, NodeDiagnosis
 from metalk8s_expand.operations.expansion.planning.warnings import (
     describe_dead_peers,
     find_dead_peers,

@@ -1,4 +1,7 @@
-"""Decide whether a node that is already deployed has to be deployed again."""
+"""What is wrong with a deployed node, and whether it has to be deployed again.
+
+``node_diagnosis`` examines the nodes, and fills in a ``NodeDiagnosis`` with these rules.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +16,52 @@ from metalk8s_expand.cluster.nodes.health import find_member
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.traits import Traits
 from metalk8s_expand.platform.kubernetes.objects import NodeObject
-from metalk8s_expand.platform.messages import Command, Hint, Text, build_command
+from metalk8s_expand.platform.messages import Command, Hint, Problem, Text, build_command
 from metalk8s_expand.runs.journal.record import REMOVAL_STARTED
 
 # Every deployment writes these files.
 KUBELET_KUBECONFIG = "/etc/kubernetes/kubelet.conf"
 # The parent directory proves nothing: etcd creates it even if it has no data to start from.
 ETCD_WAL_DIRECTORY = "/var/lib/etcd/member/wal"
+
+
+@dataclass(frozen=True)
+class RoleChange:
+    """How a run changes the roles of a deployed node. The defaults change nothing."""
+
+    # The declared roles that are not deployed yet. An interrupted run may have set their labels.
+    added: tuple[str, ...] = ()
+    # The roles of an unfinished addition that are neither declared any longer nor served.
+    reverted: tuple[str, ...] = ()
+    # The roles that an earlier run has added and verified before it failed or was interrupted.
+    verified: tuple[str, ...] = ()
+    # Whether the node needed a deployment before any role was added.
+    needed_repair: bool = False
+
+    @property
+    def new_roles(self) -> tuple[str, ...]:
+        """The roles that a deployment of the node would add or finish."""
+        return self.added or self.verified
+
+
+@dataclass(frozen=True)
+class NodeDiagnosis:
+    """What is wrong with a node, and what would repair it. The defaults describe a healthy node."""
+
+    # The node's current health problems.
+    problems: tuple[Problem, ...] = ()
+    # Why the master cannot reach the minion, although the host is up.
+    reconnect_reason: Text | None = None
+    # Whether the operator passed ``redeploy=True``.
+    redeploy: bool = False
+    # Why only a new deployment can repair the node. This comes from
+    # ``explain_unfinished_deployment``, or for an unhealthy node from ``find_redeploy_reason``.
+    deploy_reason: Text | None = None
+    # What the operator should do if the problems persist.
+    hint: Text | None = None
+    # Why the run must reject the node, with the commands that can fix it instead.
+    blocker: Problem | None = None
+    role_change: RoleChange = RoleChange()
 
 
 @dataclass(frozen=True)
