@@ -1,4 +1,8 @@
-"""Implement the runner functions ``plan``, ``expand`` and ``add_node``."""
+"""Implement the runner functions ``plan``, ``expand`` and ``add_node``.
+
+``operations/expansion/steps.py`` lists the steps and says when a node needs each. ``workflow.py``
+beside it has the work before and after them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Decide when each node of an expansion may start its steps."""
+"""Decide when each node of an expansion may start its steps.
+
+A node is skipped if the run was stopped, if it belongs to the control plane and another such node
+has failed to join, if the first workers have all failed alike (``FailureStreak``), if its drain
+counts on a node that has not succeeded, or if the Pod network is not confirmed (``deploy_nodes``).
+"""
 
 from __future__ import annotations
 
@@ -16,7 +21,7 @@ from metalk8s_expand.deployments.interface.traits import EtcdJoin
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.expansion.rollback import clean_up_failed, roll_back
-from metalk8s_expand.operations.expansion.steps import HEALTH_STEP, PREPARE_STEP
+from metalk8s_expand.operations.expansion.steps import PREPARE_STEP, list_steps_in_turn
 from metalk8s_expand.operations.expansion.verify.node_verification import POD_NETWORK_TIMEOUT_S
 from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.clock import NEXT_TURN, Pending, Task, Wait, retry_until
@@ -316,7 +321,7 @@ class NodeScheduler:
         expansion = self._expansion
         if expansion.is_unsuccessful(node_plan.name):
             return
-        task = _finish_node(expansion, node_plan.node, node_plan.join_steps)
+        task = _finish_node(expansion, node_plan.node, list_steps_in_turn(node_plan))
         if node_plan.has_step(StepName.DEPLOY):
             task = _run_unless_failing(expansion, node_plan.node, task, streak)
         yield from self.peers.run(node_plan.name, task)
@@ -346,7 +351,7 @@ class NodeScheduler:
 
     def _join_control_plane(self, node_plan: NodePlan) -> Task[None]:
         expansion = self._expansion
-        yield from _finish_node(expansion, node_plan.node, [HEALTH_STEP, *node_plan.join_steps])
+        yield from _finish_node(expansion, node_plan.node, list_steps_in_turn(node_plan))
         error = expansion.errors.get(node_plan.name)
         # A deleted Node does not mean that etcd is unhealthy, and the next node checks that anyway.
         if error and not isinstance(error, StoppedError) and not termination.is_cause_of(error):

@@ -1,13 +1,17 @@
 """The steps that the ``expand`` command can run to add or repair a node, in order.
 
-In each entry, ``purpose`` says what is true after the step, ``reason`` returns why a node needs it
-or None if it is skipped, and ``run`` does the work. The first two steps have no ``run``, because
-all hosts are checked together beforehand.
+Start at ``EXPANSION_STEPS``, at the end. In each entry, ``purpose`` says what is true after the
+step, ``reason`` returns why a node needs it or None if it is skipped, and ``run`` does the work.
+``reason_if_changed`` also selects the step whenever another one changes the node. The first two
+steps have no ``run``, because all hosts are checked together beforehand.
+
+A node that planning rejects gets no steps. A node's steps end at its first failure, and
+``scheduling`` skips whole nodes after a stop, or after a failure that would affect them, too.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -34,6 +38,7 @@ from metalk8s_expand.operations.expansion.operation import (
     ensure_not_terminating,
 )
 from metalk8s_expand.operations.expansion.planning import refusals
+from metalk8s_expand.operations.expansion.planning.plan import NodePlan
 from metalk8s_expand.operations.expansion.planning.repair_rules import NodeDiagnosis, RoleChange
 from metalk8s_expand.operations.expansion.roles import label_node, revert_roles
 from metalk8s_expand.operations.expansion.verify import pod_verification
@@ -52,7 +57,7 @@ from metalk8s_expand.platform.salt.no_op_states import OVERRIDES_KEY
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, PREPARATION
 from metalk8s_expand.runs.drain import Drain
 from metalk8s_expand.runs.output.progress import WaitNotice
-from metalk8s_expand.runs.steps import Step, StepName
+from metalk8s_expand.runs.steps import PlannedStep, Step, StepName
 
 # How long to wait for the control plane to become healthy.
 HEALTH_TIMEOUT_S = 120.0
@@ -349,6 +354,51 @@ class DeclaredNode:
         return self.condition.role_change if self.condition else RoleChange()
 
 
+def plan_preparation(
+    node_plan: NodePlan,
+    gaps: Mapping[str, str | None],
+    recorded: Collection[str],
+    is_in_pillar: bool,
+) -> NodePlan:
+    """Return the node's plan with its prepare step, or marked as prepared.
+
+    ``gaps`` says what each new host lacks, or None if it is prepared. Hosts that cannot be prepared
+    ahead of their turn are absent. ``recorded`` has those that an earlier run has begun to prepare.
+    """
+    if node_plan.name not in gaps:
+        return _prepare_in_turn(node_plan)
+    gap = gaps[node_plan.name]
+    if gap is None:
+        return replace(node_plan, is_prepared=True)
+    # Until it has a Node, the states cannot find a host that is not in the pillar.
+    if node_plan.adjustments.preparation is None or not is_in_pillar:
+        return _prepare_in_turn(node_plan)
+    return add_prepare_step(replace(node_plan, was_prepared=node_plan.name in recorded), gap)
+
+
+def add_prepare_step(node_plan: NodePlan, reason: str) -> NodePlan:
+    """Return the plan of a node to deploy, with its host prepared ahead of its turn."""
+    steps = [*node_plan.steps, PlannedStep(PREPARE_STEP, reason)]
+    steps.sort(key=lambda planned: EXPANSION_STEPS.index(planned.step))
+    return replace(node_plan, steps=tuple(steps), prepares_ahead=True)
+
+
+def _prepare_in_turn(node_plan: NodePlan) -> NodePlan:
+    """Put the prepare step right before the deployment, if it cannot run ahead.
+
+    The deployment could do the same work, but programs rely on the step and its events.
+    """
+    # The software depends on the roles, and only the deploy step labels the Node with new ones.
+    if not node_plan.adjustments.has_preparation_sls or node_plan.role_change.added:
+        return node_plan
+    steps = []
+    for planned in node_plan.steps:
+        if planned.name == StepName.DEPLOY:
+            steps.append(PlannedStep(PREPARE_STEP, planned.reason))
+        steps.append(planned)
+    return replace(node_plan, steps=tuple(steps))
+
+
 def reason_to_drain(node: DeclaredNode) -> str | None:
     if node.displaced is None:
         return None
@@ -419,14 +469,20 @@ def reason_to_uncordon(node: DeclaredNode) -> str | None:
     )
 
 
-# No plan lists this step. The scheduler inserts it when it is a control-plane node's turn to join.
+def list_steps_in_turn(node_plan: NodePlan) -> list[Step]:
+    """Return what runs when it is the node's turn: all but the work that was done ahead."""
+    health_check = [HEALTH_STEP] if node_plan.node.is_control_plane else []
+    return [*health_check, *node_plan.join_steps]
+
+
+# No plan lists this step. ``list_steps_in_turn`` puts it first for every control-plane node.
 HEALTH_STEP = Step(
     name=StepName.HEALTH,
     purpose="the control plane is healthy, before a control-plane node joins",
     run=wait_for_control_plane,
     changes=False,
 )
-# ``planning/builder.py`` plans this step, once the deployment has been inspected.
+# ``plan_preparation`` adds this step, once the deployment has been inspected.
 PREPARE_STEP = Step(
     name=StepName.PREPARE,
     purpose="a new host has its minion, packages and images; the cluster is unchanged",

@@ -16,14 +16,11 @@ from metalk8s_expand.cluster.nodes.roles import PROFILES
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
 from metalk8s_expand.deployments.metalk8s.deployment import TRAITS as METALK8S
 from metalk8s_expand.deployments.standalone.deployment import TRAITS as STANDALONE
-from metalk8s_expand.operations.expansion.planning.builder import (
-    add_prepare_step,
-    build_node_plan,
-    build_plan,
-)
+from metalk8s_expand.operations.expansion.planning.builder import build_node_plan, build_plan
 from metalk8s_expand.operations.expansion.planning.plan import ExpansionPreview, Plan
 from metalk8s_expand.operations.expansion.planning.render import render_plan
 from metalk8s_expand.operations.expansion.planning.repair_rules import NodeDiagnosis
+from metalk8s_expand.operations.expansion.steps import add_prepare_step
 from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.platform.console.text import render_text
 from metalk8s_expand.platform.errors import SettingsError

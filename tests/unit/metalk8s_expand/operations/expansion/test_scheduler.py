@@ -26,8 +26,9 @@ from metalk8s_expand.deployments.standalone.deployment import INSTALLER
 from metalk8s_expand.deployments.standalone.deployment import TRAITS as STANDALONE
 from metalk8s_expand.operations.expansion import scheduling
 from metalk8s_expand.operations.expansion.operation import Expansion
-from metalk8s_expand.operations.expansion.planning.builder import add_prepare_step, build_plan
+from metalk8s_expand.operations.expansion.planning.builder import build_plan
 from metalk8s_expand.operations.expansion.planning.repair_rules import NodeDiagnosis
+from metalk8s_expand.operations.expansion.steps import add_prepare_step
 from metalk8s_expand.operations.expansion.verify.final_checks import wait_for_recovery
 from metalk8s_expand.operations.expansion.verify.node_verification import VERIFY_TIMEOUT_S
 from metalk8s_expand.operations.preflight import cluster_checks

@@ -20,7 +20,6 @@ from metalk8s_expand.operations.expansion.planning.repair_rules import NodeDiagn
 from metalk8s_expand.operations.expansion.steps import (
     EXPANSION_STEPS,
     NEVER_DEPLOYED,
-    PREPARE_STEP,
     DeclaredNode,
     reason_to_deploy,
 )
@@ -32,7 +31,7 @@ from metalk8s_expand.operations.registration.blockers import (
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject
 from metalk8s_expand.platform.messages import Hint, Problem, build_command, label_with_node
 from metalk8s_expand.platform.salt.minions import find_unreachable_minions
-from metalk8s_expand.runs.steps import PlannedStep, StepName, select_steps
+from metalk8s_expand.runs.steps import StepName, select_steps
 
 
 def build_plan(
@@ -137,13 +136,6 @@ def _plan_drain(update: SchedulingChange, list_pods: ListPods) -> list[PodObject
     return displaced if displaced or is_resumed else None
 
 
-def add_prepare_step(node_plan: NodePlan, reason: str) -> NodePlan:
-    """Return the plan of a node to deploy, with its host prepared ahead of its turn."""
-    steps = [*node_plan.steps, PlannedStep(PREPARE_STEP, reason)]
-    steps.sort(key=lambda planned: EXPANSION_STEPS.index(planned.step))
-    return replace(node_plan, steps=tuple(steps), prepares_ahead=True)
-
-
 @dataclass(frozen=True)
 class NewHosts:
     """The state of the hosts that have never been deployed."""
@@ -152,19 +144,6 @@ class NewHosts:
     gaps: Mapping[str, str | None]
     # The hosts that an earlier run has begun to prepare.
     recorded: Collection[str]
-
-    def add_preparation(self, node_plan: NodePlan, is_in_pillar: bool) -> NodePlan:
-        """Return the node's plan with its prepare step, or marked as prepared."""
-        if node_plan.name not in self.gaps:
-            return _prepare_in_turn(node_plan)
-        gap = self.gaps[node_plan.name]
-        if gap is None:
-            return replace(node_plan, is_prepared=True)
-        # Until it has a Node, the states cannot find a host that is not in the pillar.
-        if node_plan.adjustments.preparation is None or not is_in_pillar:
-            return _prepare_in_turn(node_plan)
-        was_prepared = node_plan.name in self.recorded
-        return add_prepare_step(replace(node_plan, was_prepared=was_prepared), gap)
 
     def list_warnings(self, node_plans: Iterable[NodePlan]) -> list[Problem]:
         return [
@@ -199,22 +178,6 @@ def inspect_new_hosts(
     gaps.update(dict.fromkeys(blank, NEVER_DEPLOYED))
 
     return NewHosts(gaps, records.keys())
-
-
-def _prepare_in_turn(node_plan: NodePlan) -> NodePlan:
-    """Put the prepare step right before the deployment, if it cannot run ahead.
-
-    The deployment could do the same work, but programs rely on the step and its events.
-    """
-    # The software depends on the roles, and only the deploy step labels the Node with new ones.
-    if not node_plan.adjustments.has_preparation_sls or node_plan.role_change.added:
-        return node_plan
-    steps = []
-    for planned in node_plan.steps:
-        if planned.name == StepName.DEPLOY:
-            steps.append(PlannedStep(PREPARE_STEP, planned.reason))
-        steps.append(planned)
-    return replace(node_plan, steps=tuple(steps))
 
 
 def _describe_unchecked_host(name: str) -> Problem:

@@ -36,6 +36,7 @@ from metalk8s_expand.operations.expansion.planning.warnings import (
 )
 from metalk8s_expand.operations.expansion.request import PlanOptions
 from metalk8s_expand.operations.expansion.roles import RolePlanner
+from metalk8s_expand.operations.expansion.steps import plan_preparation
 from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.registration.blockers import find_unlabeled_member
@@ -222,7 +223,7 @@ class _Stages:
             adjusted = replace(draft, adjustments=planned.adjustments.get(name, Adjustments()))
             if name in planned.blockers:
                 return adjusted.reject(planned.blockers[name])
-            return hosts.add_preparation(adjusted, is_in_pillar=name not in undeclared)
+            return plan_preparation(adjusted, hosts.gaps, hosts.recorded, name not in undeclared)
 
         node_plans = tuple(map(complete, drafts))
         warnings = [*planned.warnings, *hosts.list_warnings(node_plans)]
