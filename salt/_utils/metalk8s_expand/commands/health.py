@@ -1,4 +1,7 @@
-"""Implement ``health``: check the cluster and report all of its problems at once."""
+"""Implement ``health``: check the cluster and report all of its problems at once.
+
+``deployments/health/verification.py`` says what makes a node healthy.
+"""
 
 from __future__ import annotations
 

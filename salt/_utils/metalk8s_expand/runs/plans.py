@@ -1,7 +1,8 @@
 """What all plans share: their decisions, their digest, and what an approval covers.
 
 An operator approves a plan by passing its digest to the command. That covers the plan's decisions
-and the losses that it showed, and nothing else. Each kind of plan lists them in ``list_decisions``.
+and the losses that it showed, and nothing else. Each kind of plan lists them in ``list_decisions``:
+see ``plan.py`` in ``operations/expansion/planning``, ``removal/planning`` and ``replacement``.
 Messages are no decisions, because their wording varies. ``approvals`` stores the plans.
 """
 
