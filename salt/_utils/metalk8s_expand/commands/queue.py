@@ -18,7 +18,7 @@ def request(ctx: CommandContext, node: object, retry: bool = False) -> Result:
 
     ``retry=True`` resets the count of failed attempts if the node is already queued.
     """
-    return dict(submit_request(ctx.cluster.kube, ctx.settings, node, retry is True, ctx.clock))
+    return submit_request(ctx.cluster.kube, ctx.settings, node, retry is True, ctx.clock)
 
 
 def work(ctx: CommandContext) -> Result:
@@ -36,4 +36,4 @@ def work(ctx: CommandContext) -> Result:
         ctx.cluster.kube, ctx.cluster.leases(), ctx.settings, expand_nodes, ctx.clock
     )
     result = worker.process()
-    return ctx.render(lambda _: render_requests(result, worker.skipped.values()), result)
+    return ctx.render(lambda _: render_requests(result), result.as_dict())

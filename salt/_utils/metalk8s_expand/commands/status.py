@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple
 
 from metalk8s_expand import supported
-from metalk8s_expand.cluster.certificates.collection import summarize_expiry
+from metalk8s_expand.cluster.certificates import expiry
 from metalk8s_expand.cluster.config import arguments
 from metalk8s_expand.cluster.config.cluster_values import VERSION, ClusterConfiguration
 from metalk8s_expand.cluster.config.settings import (
@@ -25,12 +24,11 @@ from metalk8s_expand.cluster.config.sources import (
 )
 from metalk8s_expand.cluster.hosts import duplicates, prepared_hosts, unverified_hosts
 from metalk8s_expand.cluster.nodes import health, roles, termination
-from metalk8s_expand.cluster.nodes.presence import Preparation
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.deployments.cluster_wide.saltenv_inspector import SaltenvInspector
 from metalk8s_expand.operations.queue.diagnosis import find_queue_problems
-from metalk8s_expand.operations.queue.store import list_requests
+from metalk8s_expand.operations.queue.store import read_requests
 from metalk8s_expand.operations.status.reader import (
     get_saltenvs,
     list_deployed_nodes,
@@ -40,12 +38,7 @@ from metalk8s_expand.operations.status.reader import (
     read_proxies,
 )
 from metalk8s_expand.operations.status.render import render_status
-from metalk8s_expand.operations.status.schema import (
-    NodeState,
-    NodeStatusData,
-    PreparedHostData,
-    StatusData,
-)
+from metalk8s_expand.operations.status.results import NodeState, NodeStatus, Status
 from metalk8s_expand.platform.console.salt_output import adapt_text
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.kubernetes.client import find_kubeconfig
@@ -80,25 +73,6 @@ MAX_RUN_IDS = 20
 DEPLOY_NODE_SLS_PATH = ORCHESTRATION.replace(".", "/") + ".sls"
 
 
-class StatusResult(StatusData):
-    # The active or interrupted run, if there is one.
-    now: CurrentRunData | None
-
-
-class _NodeStatus(NamedTuple):
-    state: NodeState
-    roles: Sequence[str]
-    problems: list[Problem]
-
-    def as_dict(self) -> NodeStatusData:
-        return {
-            "state": self.state.value,
-            "roles": list(self.roles),
-            "problems": serialize_texts(self.problems),
-            "problem_details": serialize_details(self.problems),
-        }
-
-
 def status(
     ctx: CommandContext, follow: bool = False, with_certificates: bool = True, verbose: bool = False
 ) -> Result:
@@ -126,22 +100,18 @@ def status(
         warnings += survey.problems + survey.warnings
         current_run = describe_current_run(kube, leases, ctx.clock.now())
         certificates = {}
-        outdated_proxies: set[str] = set()
         # Without certificates, the command does not wait for any minion.
         if with_certificates:
             proxies, proxy_problems = read_proxies(ctx.cluster)
-            outdated_proxies = proxies.outdated
+            overview = replace(overview, outdated_proxies=proxies.outdated)
             warnings += proxy_problems
             saltenvs = get_saltenvs(observed)
             deployed_names = list_deployed_nodes(observed)
             by_node = read_certificates(ctx.cluster, deployed_names, saltenvs, ctx.clock)
-            certificates = summarize_expiry(by_node, saltenvs)
+            certificates = expiry.summarize(by_node, saltenvs)
         inspected_saltenvs = inspector.collect()
 
-    prepared = {
-        name: _describe_preparation(preparation, settings.nodes.get(name))
-        for name, preparation in prepared_hosts.read(ctx.cluster, observed).items()
-    }
+    preparations = prepared_hosts.read(ctx.cluster, observed)
     journal = read_journal(kube)
     removals = unfinished_removals.select_open(journal, observed, settings.nodes)
     advice = unfinished_removals.index_advice(removals)
@@ -159,23 +129,25 @@ def status(
         if name not in removals:
             nodes[name].problems.append(why)
 
-    data: StatusResult = {
-        "overview": overview.as_dict(outdated_proxies),
-        "nodes": {
-            name: {
-                **nodes[name].as_dict(),
-                "certificates": certificates.get(name),
-                "prepared": name in prepared and not prepared[name]["outdated"],
-            }
-            for name in settings.nodes
-        },
-        "certificates": certificates,
-        "undeclared": {name: nodes[name].as_dict() for name in nodes if name not in settings.nodes},
-        "prepared_hosts": prepared,
-        "queue": list_requests(kube),
+    result = Status(
+        overview=overview,
+        declared=settings.nodes,
+        nodes=nodes,
+        preparations=preparations,
+        certificates=certificates,
+        requests=list(read_requests(kube).values()),
+        history=storage.list_recent_runs(ctx.opts, MAX_HISTORY_ENTRIES),
+        saltenvs=inspected_saltenvs,
+        warnings=warnings,
+        error=error,
+    )
+    data = {
+        "overview": overview.as_dict(),
+        **_serialize_nodes(result),
+        "queue": [request.as_dict() for request in result.requests],
         # The IDs of earlier runs. "history" has their summaries, and "now" is the active run.
         "runs": list(storage.index_latest(ctx.opts, MAX_RUN_IDS)),
-        "history": storage.list_recent_runs(ctx.opts, MAX_HISTORY_ENTRIES),
+        "history": result.history,
         "now": current_run,
         "configuration": {
             "kubeconfig": kubeconfig.as_dict(),
@@ -186,14 +158,41 @@ def status(
         "saltenvs": inspected_saltenvs,
     }
     if error:
-        data["retcode"] = error.retcode
-        data["error"] = error.as_dict()
-    problems = [problem for node in nodes.values() for problem in node.problems]
+        data |= {"retcode": error.retcode, "error": error.as_dict()}
     command = storage.find_command(ctx.opts, current_run["run"]) if current_run else None
     listing = render_current_run(current_run, command)
-    return ctx.render(
-        lambda _: render_status(data, error, problems, warnings, listing, verbose), data
-    )
+    configuration = {"Kubeconfig": kubeconfig, **values.values} if verbose else {}
+    return ctx.render(lambda _: render_status(result, listing, configuration), data)
+
+
+def _serialize_nodes(result: Status) -> Result:
+    certificates = {name: each.as_dict() for name, each in result.certificates.items()}
+    return {
+        "nodes": {
+            name: {
+                **result.nodes[name].as_dict(),
+                "certificates": certificates.get(name),
+                "prepared": name in result.preparations and not result.explain_gap(name),
+            }
+            for name in result.declared
+        },
+        "certificates": certificates,
+        "undeclared": {
+            name: node.as_dict()
+            for name, node in result.nodes.items()
+            if name not in result.declared
+        },
+        "prepared_hosts": {
+            name: {
+                "version": preparation.version,
+                "roles": list(preparation.roles),
+                "address": preparation.address,
+                "complete": preparation.is_complete,
+                "outdated": result.explain_gap(name),
+            }
+            for name, preparation in result.preparations.items()
+        },
+    }
 
 
 def _read_configuration(
@@ -224,16 +223,6 @@ def _read_configuration(
     return fill_defaults(declared, cluster_values), values, problems, error
 
 
-def _describe_preparation(preparation: Preparation, node: NodeSpec | None) -> PreparedHostData:
-    return {
-        "version": preparation.version,
-        "roles": list(preparation.roles),
-        "address": preparation.address,
-        "complete": preparation.is_complete,
-        "outdated": preparation.explain_gap(node) if node else None,
-    }
-
-
 def _find_nodes_in_progress(current_run: CurrentRunData | None) -> set[str]:
     """Return the nodes that a running command is adding or removing right now.
 
@@ -247,17 +236,17 @@ def _find_nodes_in_progress(current_run: CurrentRunData | None) -> set[str]:
 
 def _judge_node(
     node: NodeSpec | None, node_obj: NodeObject | None, in_progress: bool, advice: Text | None
-) -> _NodeStatus:
+) -> NodeStatus:
     """``node`` is None for a Node that is not declared."""
     node_roles = node.roles if node else roles.parse_roles(get_labels(node_obj or {}))
     if node_obj is not None and termination.is_terminating(node_obj):
         problem = termination.explain(node_obj, None if advice else node)
-        return _NodeStatus(NodeState.TERMINATING, node_roles, [problem])
+        return NodeStatus(NodeState.TERMINATING, node_roles, [problem])
     if node and in_progress:
         # It is too early to report problems of a node that is still being deployed.
-        return _NodeStatus(NodeState.IN_PROGRESS, node_roles, [])
+        return NodeStatus(NodeState.IN_PROGRESS, node_roles, [])
     if node_obj is None:
-        return _NodeStatus(NodeState.NOT_REGISTERED, node_roles, [])
+        return NodeStatus(NodeState.NOT_REGISTERED, node_roles, [])
     problems = (
         health.find_node_problems(node, node_obj) if node else health.find_ready_problems(node_obj)
     )
@@ -268,7 +257,7 @@ def _judge_node(
         state = NodeState.NOT_READY
     else:
         state = NodeState.CORDONED if cordon_problems else NodeState.READY
-    return _NodeStatus(state, node_roles, problems + cordon_problems)
+    return NodeStatus(state, node_roles, problems + cordon_problems)
 
 
 def stop(ctx: CommandContext, wait_s: float = 0) -> Result:

@@ -7,14 +7,12 @@ from collections.abc import Mapping, Sequence
 
 from metalk8s_expand.cluster.certificates import expiry, x509
 from metalk8s_expand.cluster.certificates.expiry import (
-    CertificatesByNode,
-    ExpirySummary,
     NodeCertificates,
     SaltenvsByNode,
     find_format_error,
 )
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.messages import Hint, Text, join_hints, serialize_commands
+from metalk8s_expand.platform.messages import Hint, Text
 from metalk8s_expand.platform.salt import orchestration_result
 from metalk8s_expand.platform.salt.minions import BATCH_SIZE, Minions, Silence
 from metalk8s_expand.platform.sanitize import sanitize_json
@@ -46,36 +44,6 @@ def collect_certificates(
         for name in batch:
             results[name] = _parse_response(name, responses.get(name), name in accepted, saltenvs)
     return results
-
-
-def summarize_expiry(
-    certificates_by_node: CertificatesByNode, saltenvs: SaltenvsByNode
-) -> dict[str, ExpirySummary]:
-    """Return, for each node, the certificate that expires first, or why that is not known."""
-    return {
-        name: _summarize_node(name, certificates, saltenvs)
-        for name, certificates in certificates_by_node.items()
-    }
-
-
-def _summarize_node(
-    name: str, certificates: NodeCertificates | Text, saltenvs: SaltenvsByNode
-) -> ExpirySummary:
-    summary: ExpirySummary = {}
-    reason: Text
-    if not isinstance(certificates, Mapping):
-        reason = certificates
-    elif first := expiry.find_first_to_expire(certificates):
-        summary = first
-        reason = join_hints(expiry.describe_unreadable(name, certificates, saltenvs))
-        if not reason:
-            return summary
-    else:
-        reason = "it has no readable certificate"
-    summary["unknown"] = str(reason)
-    if commands := serialize_commands(reason):
-        summary["commands"] = commands
-    return summary
 
 
 def _parse_response(

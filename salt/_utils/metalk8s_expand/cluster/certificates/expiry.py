@@ -5,12 +5,20 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, TypedDict
+from typing import Any, NamedTuple, TypedDict
 
 from metalk8s_expand.cluster.certificates import signing_policies
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.enums import StrEnum
-from metalk8s_expand.platform.messages import Command, Hint, Problem, Text, to_problem
+from metalk8s_expand.platform.messages import (
+    Command,
+    Hint,
+    Problem,
+    Text,
+    join_hints,
+    serialize_commands,
+    to_problem,
+)
 from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.parsing.reader import Reader
 from metalk8s_expand.platform.parsing.schema import derive_schema, find_schema_error
@@ -128,17 +136,29 @@ NodeCertificates = Mapping[str, CertificateEntry]
 CertificatesByNode = Mapping[str, NodeCertificates | Text]
 
 
-class ExpirySummary(TypedDict, total=False):
-    """The certificate of a node that expires first, as ``status`` and ``health`` return it."""
-
-    # The purpose of the certificate.
-    first: str
+class Expiry(NamedTuple):
+    purpose: str
     not_after: str
     days_left: float
-    # Why some or all certificates could not be read. If none could, the keys above are absent.
-    unknown: str
-    # The commands that this reason suggests, if any.
-    commands: list[str]
+
+
+class ExpirySummary(NamedTuple):
+    """What ``status`` and ``health`` say about the certificates of a node."""
+
+    # The one that expires first, unless none could be read.
+    first: Expiry | None
+    # Why some or all could not be read.
+    unknown: Text
+
+    def as_dict(self) -> dict[str, Any]:
+        data: dict[str, Any] = {}
+        if self.first:
+            data["first"], data["not_after"], data["days_left"] = self.first
+        if self.unknown:
+            data["unknown"] = str(self.unknown)
+        if commands := serialize_commands(self.unknown):
+            data["commands"] = commands
+        return data
 
 
 @dataclass(frozen=True)
@@ -189,40 +209,29 @@ def parse_expiry_thresholds(reader: Reader) -> ExpiryThresholds:
     return ExpiryThresholds(error_days, warning_days)
 
 
-def find_first_to_expire(certificates: NodeCertificates) -> ExpirySummary | None:
-    """Return the certificate that expires first, or None if none could be read."""
-    candidates = [
-        (entry["seconds_left"], purpose)
-        for purpose, entry in _select_known(certificates).items()
-        if "seconds_left" in entry
-    ]
-    if not candidates:
-        return None
-    seconds_left, purpose = min(candidates)
-    return {
-        "first": purpose,
-        "not_after": certificates[purpose]["not_after"],
-        "days_left": round(seconds_left / DAY_S, 2),
-    }
+def summarize(by_node: CertificatesByNode, saltenvs: SaltenvsByNode) -> dict[str, ExpirySummary]:
+    return {node: _summarize_node(node, each, saltenvs) for node, each in by_node.items()}
+
+
+def _summarize_node(
+    node: str, certificates: NodeCertificates | Text, saltenvs: SaltenvsByNode
+) -> ExpirySummary:
+    if not isinstance(certificates, Mapping):
+        return ExpirySummary(None, certificates)
+    known = _select_known(certificates)
+    readable = [purpose for purpose, entry in known.items() if "seconds_left" in entry]
+    if not readable:
+        return ExpirySummary(None, "it has no readable certificate")
+    seconds_left, purpose = min((known[each]["seconds_left"], each) for each in readable)
+    first = Expiry(purpose, known[purpose]["not_after"], round(seconds_left / DAY_S, 2))
+    errors = [f"{entry['path']}: {entry['error']}" for entry in known.values() if "error" in entry]
+    missing = _describe_missing_kubelet(node, certificates, saltenvs)
+    return ExpirySummary(first, join_hints([*errors, missing]))
 
 
 def format_sync_command(node: str, saltenv: str | None) -> Command:
     saltenv = saltenv or "metalk8s-VERSION"
     return Command(shlex.join(["salt", node, "saltutil.sync_all", f"saltenv={saltenv}"]))
-
-
-def describe_unreadable(
-    node: str, certificates: NodeCertificates, saltenvs: SaltenvsByNode
-) -> list[Problem]:
-    """Return a message for each unreadable certificate, and for a missing one of the kubelet."""
-    messages = [
-        to_problem(f"{entry['path']}: {entry['error']}")
-        for entry in _select_known(certificates).values()
-        if "error" in entry
-    ]
-    if message := _describe_missing_kubelet(node, certificates, saltenvs):
-        messages.append(to_problem(message))
-    return messages
 
 
 def find_problems(

@@ -10,7 +10,7 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypedDict
+from typing import Any
 
 from metalk8s_expand.platform.messages import Problem, to_problem
 from metalk8s_expand.platform.parsing.schema import as_mapping
@@ -32,11 +32,6 @@ API_VERSIONS = ("metalk8s.scality.com/v1alpha2", "metalk8s.scality.com/v1alpha3"
 # What MetalK8s uses if the BootstrapConfiguration does not set these.
 DEFAULT_NETWORKS = {POD: "10.233.0.0/16", SERVICE: "10.96.0.0/12"}
 DEFAULT_MTU = "1460"
-
-
-class SourcedValueData(TypedDict):
-    value: list[str]
-    source: str
 
 
 @dataclass(frozen=True)
@@ -83,7 +78,7 @@ class ClusterConfiguration:
     def from_problem(cls, message: str) -> ClusterConfiguration:
         return cls(problems=(to_problem(message),))
 
-    def as_dict(self) -> dict[str, SourcedValueData]:
+    def as_dict(self) -> dict[str, object]:
         return {
             key: {"value": list(value.items), "source": value.source}
             for key, value in self.values.items()

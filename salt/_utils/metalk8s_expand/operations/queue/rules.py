@@ -12,7 +12,6 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, replace
-from typing import TypedDict
 
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE
@@ -40,17 +39,6 @@ MAX_QUOTED_NAME_LENGTH = 80
 MAX_CONFIG_MAP_BYTES = 1000 * 1000
 # Stored as a request's error until its attempt has a result.
 ATTEMPT_IN_PROGRESS = "the attempt has started and not ended: it is running, or it was interrupted"
-
-
-class RequestData(TypedDict):
-    """A queued request to add one node, as it appears in JSON output; see ``Request``."""
-
-    node: str
-    since: float
-    attempts: int
-    last: float | None
-    error: str | None
-    parked: bool
 
 
 @dataclass(frozen=True)
@@ -98,7 +86,7 @@ class Request:
     def with_error(self, error: str) -> Request:
         return replace(self, error=_shorten_error(error))
 
-    def as_dict(self) -> RequestData:
+    def as_dict(self) -> dict[str, object]:
         return {
             "node": self.node,
             "since": self.since,
@@ -171,20 +159,20 @@ def serialize_requests(requests: Mapping[str, Request]) -> dict[str, str]:
     return entries
 
 
-def format_requests(requests: Iterable[RequestData]) -> MessageList:
+def format_requests(requests: Iterable[Request]) -> MessageList:
     messages = [
-        label_with_node("request-queued", request["node"], _describe_status(request))
+        label_with_node("request-queued", request.node, _describe_status(request))
         for request in requests
     ]
     return MessageList("Queued requests:", messages)
 
 
-def _describe_status(request: RequestData) -> Text:
-    if not request["attempts"]:
-        return f"waiting: {request['error']}" if request["error"] else "waiting"
-    status = f"attempt {request['attempts']} of {MAX_ATTEMPTS}: {request['error']}"
-    if request["parked"]:
-        return Hint(f"{status}; to retry: ", build_command("request", request["node"], retry=True))
+def _describe_status(request: Request) -> Text:
+    if not request.attempts:
+        return f"waiting: {request.error}" if request.error else "waiting"
+    status = f"attempt {request.attempts} of {MAX_ATTEMPTS}: {request.error}"
+    if request.is_parked:
+        return Hint(f"{status}; to retry: ", build_command("request", request.node, retry=True))
     return f"{status}; the worker will retry it"
 
 

@@ -5,14 +5,12 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Callable, Collection, Mapping
-from typing import TypedDict
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.operations.queue.rules import (
     CONFIG_MAP_NAME,
     NAMESPACE,
     Request,
-    RequestData,
     add_request,
     build_rejection,
     parse_node_name,
@@ -38,22 +36,10 @@ WRITE_TIMEOUT_S = 30.0
 MEAN_RETRY_DELAY_S = 0.2
 
 
-class SubmissionData(TypedDict):
-    """The result of the runner function ``request``, which queues a node to be added."""
-
-    node: str
-    # False if the queue already had this request.
-    changed: bool
-
-
 def read_requests(kube: Kube) -> dict[str, Request]:
     """Return all queued requests, by node name and oldest first."""
     config_map = kube.config_map(NAMESPACE, CONFIG_MAP_NAME) or {}
     return _parse_entries(config_map.get("data"))
-
-
-def list_requests(kube: Kube) -> list[RequestData]:
-    return [request.as_dict() for request in read_requests(kube).values()]
 
 
 def change_requests(
@@ -94,7 +80,7 @@ def store_request(kube: Kube, node: str, retry: bool = False, *, clock: Clock) -
 
 def submit_request(
     kube: Kube, load_settings: Callable[[], Settings], node: object, retry: bool, clock: Clock
-) -> SubmissionData:
+) -> dict[str, object]:
     """Raise SettingsError if the name from an event is neither queued nor declared."""
     name = parse_node_name(node)
     # Check the queue first, so that duplicate events do not each render the pillar.

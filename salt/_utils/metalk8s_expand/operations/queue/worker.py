@@ -9,19 +9,18 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, TypedDict
+from typing import Any
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_deployment
 from metalk8s_expand.cluster.nodes.health import is_deployed
 from metalk8s_expand.cluster.workloads.loss_rules import describe_losses
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan, SelectPlan
-from metalk8s_expand.operations.queue.rules import Request, RequestData, format_requests
+from metalk8s_expand.operations.queue.rules import Request, format_requests
 from metalk8s_expand.operations.queue.store import (
     Requests,
     change_requests,
     delete_requests,
-    list_requests,
     read_requests,
 )
 from metalk8s_expand.platform.clock import Clock
@@ -33,7 +32,6 @@ from metalk8s_expand.platform.kubernetes.objects import get_name
 from metalk8s_expand.platform.messages import (
     Hint,
     Problem,
-    ProblemData,
     build_command,
     label_with_node,
     serialize_details,
@@ -41,6 +39,7 @@ from metalk8s_expand.platform.messages import (
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.locking import rules
 from metalk8s_expand.runs.locking.holder import is_alive
+from metalk8s_expand.runs.reports.loader import UNSUCCESSFUL, LoadedNode, load_report
 from metalk8s_expand.runs.reports.render import render_report
 from metalk8s_expand.runs.reports.report import add_note
 from metalk8s_expand.runs.unfinished_removals import find_left_out
@@ -58,28 +57,37 @@ HELD_BACK_CODES = (
     "pod-network-unconfirmed",
 )
 
-RawReport = dict[str, Any]
+# A report in the form in which it was stored.
+StoredReport = dict[str, Any]
 # Runs an expansion. The arguments are the node names, the seconds to wait for the lock, and a
 # function that is called under the lock to select the part of the plan to run.
-RunExpansion = Callable[[Sequence[str], float, SelectPlan], RawReport]
+RunExpansion = Callable[[Sequence[str], float, SelectPlan], StoredReport]
 
 DEPLOYED_CODE = "node-already-deployed"
 
 
-class WorkerResult(TypedDict):
-    """The result of the runner function ``work``, which adds the queued nodes to the cluster."""
-
-    # The report of the expansion, or None if none was run.
-    report: RawReport | None
-    # If no expansion was run, the requested nodes that are already deployed.
-    done: list[str]
+@dataclass(frozen=True)
+class WorkerResult:
+    # None if no expansion was run.
+    report: StoredReport | None
     # Why requests were dropped without an attempt: their nodes are deployed, or were removed.
-    skipped: list[ProblemData]
-    # The error message if another run holds the lock.
-    locked: str | None
+    skipped: Mapping[str, Problem]
     # The requests that remain.
-    queue: list[RequestData]
-    retcode: int
+    queue: Requests
+    # The error message if another run holds the lock.
+    locked: str | None = None
+
+    def as_dict(self) -> dict[str, Any]:
+        deployed = [name for name, why in self.skipped.items() if why.code == DEPLOYED_CODE]
+        return {
+            "report": self.report,
+            # If no expansion was run, the requested nodes that are already deployed.
+            "done": [] if self.report else sorted(deployed),
+            "skipped": serialize_details(self.skipped.values()),
+            "locked": self.locked,
+            "queue": [request.as_dict() for request in self.queue.values()],
+            "retcode": self.report["retcode"] if self.report else 0,
+        }
 
 
 @dataclass
@@ -97,7 +105,7 @@ class QueueWorker:
     clock: Clock
     # The nodes for which this pass has recorded the start of an attempt.
     _attempted: list[str] = field(default_factory=list, init=False)
-    skipped: dict[str, Problem] = field(default_factory=dict, init=False)
+    _skipped: dict[str, Problem] = field(default_factory=dict, init=False)
 
     def process(self) -> WorkerResult:
         """Add all queued nodes that are new or ready to be retried, in a single expansion.
@@ -115,7 +123,7 @@ class QueueWorker:
         log.debug("%d of %d queued requests are due", len(due), len(requests))
         try:
             self._skip(settings, list(requests))
-            due = [name for name in due if name not in self.skipped]
+            due = [name for name in due if name not in self._skipped]
             if not due:
                 return self._build_result()
             return self._expand_nodes(settings, due, requests)
@@ -135,13 +143,13 @@ class QueueWorker:
                 "dropping the requests for nodes that the pillar no longer declares: %s",
                 ascii(undeclared[:MAX_LOGGED_NAMES]),
             )
-            self._remove(undeclared)
+            delete_requests(self.kube, undeclared, self.clock)
         return {name: request for name, request in requests.items() if name in settings.nodes}
 
     def _skip(self, settings: Settings, names: Sequence[str]) -> None:
         skips = find_skips(self.kube, settings, names)
-        self._remove(list(skips))
-        self.skipped |= skips
+        delete_requests(self.kube, skips, self.clock)
+        self._skipped |= skips
 
     def _expand_nodes(
         self, settings: Settings, names: Sequence[str], requests_before: Requests
@@ -151,25 +159,23 @@ class QueueWorker:
         def select_nodes(plan: Plan) -> Plan:
             # Another run may have added or removed a node before this one took the lock.
             self._skip(settings, names)
-            plan = self._record_attempts_and_select_nodes(plan.without(self.skipped))
+            plan = self._record_attempts_and_select_nodes(plan.without(self._skipped))
             omitted = set(names).difference(plan.unchanged, self._attempted)
             warnings = tuple(each for each in plan.warnings if each.node not in omitted)
             return _put_failed_last(replace(plan, warnings=warnings), requests_before)
 
         report = self.expand(names, self._choose_lock_timeout(), select_nodes)
-        held_back = {node["name"] for node in report.get("nodes", ()) if _was_held_back(node)}
+        nodes = load_report(report).nodes
+        held_back = {node.name for node in nodes if _was_held_back(node)}
         if held_back.issuperset(self._attempted):
             # No other node took their turn. Unless this pass counts, it repeats forever, and its
             # etcd snapshots replace the older ones.
             held_back.clear()
-        succeeded = []
-        errors = {}
-        for node in report.get("nodes", ()):
-            if node["ok"]:
-                succeeded.append(node["name"])
-            else:
-                message = (node["error"] or {}).get("message")
-                errors[node["name"]] = str(message or node["skipped"] or "it failed")
+        errors = {
+            node.name: node.error.headline.text if node.error else node.skipped or "it failed"
+            for node in nodes
+            if node.outcome in UNSUCCESSFUL
+        }
 
         def record_error(request: Request) -> Request:
             if request.node in held_back:
@@ -178,15 +184,15 @@ class QueueWorker:
 
         try:
             self._update(errors, record_error)
-            self._remove(succeeded)
+            delete_requests(
+                self.kube, [node.name for node in nodes if node.name not in errors], self.clock
+            )
             return self._build_result(report)
         except ExpandError as error:
             # The report must not be lost. The next pass will find the completed requests.
             note = f"could not update the queue, so it is shown as before the run: {error.message}"
-            report = dict(report)
             add_note(report, Problem("queue-not-updated", note))
-            queue = [request.as_dict() for request in requests_before.values()]
-            return self._build_result(report, queue=queue)
+            return WorkerResult(report, self._skipped, requests_before)
 
     def _choose_lock_timeout(self) -> float:
         """Return the seconds to wait for the cluster-wide lock: 0, unless its holder appears dead.
@@ -206,7 +212,7 @@ class QueueWorker:
         so that they do not hold up the others, and the reason is stored in their requests. The
         requests of nodes that need nothing are removed.
         """
-        self._remove(plan.unchanged)
+        delete_requests(self.kube, plan.unchanged, self.clock)
         blockers = {node_plan.name: str(node_plan.blocker) for node_plan in plan.rejected}
         for node_plan in plan.nodes:
             if rows := describe_losses(plan.consent.select_refused(node_plan.losses)):
@@ -229,9 +235,6 @@ class QueueWorker:
         self._attempted = names
         return remaining
 
-    def _remove(self, names: Sequence[str]) -> None:
-        delete_requests(self.kube, names, self.clock)
-
     def _update(self, names: Collection[str], transform: Callable[[Request], Request]) -> None:
         """Apply ``transform`` to those of the named requests that are still in the queue."""
 
@@ -252,20 +255,9 @@ class QueueWorker:
             log.warning("could not store the error in the queue: %s", write_error.message)
 
     def _build_result(
-        self,
-        report: RawReport | None = None,
-        locked: str | None = None,
-        queue: list[RequestData] | None = None,
+        self, report: StoredReport | None = None, locked: str | None = None
     ) -> WorkerResult:
-        deployed = [name for name, why in self.skipped.items() if why.code == DEPLOYED_CODE]
-        return {
-            "report": report,
-            "done": [] if report else sorted(deployed),
-            "skipped": serialize_details(self.skipped.values()),
-            "locked": locked,
-            "queue": list_requests(self.kube) if queue is None else queue,
-            "retcode": int(report.get("retcode", 0)) if report else 0,
-        }
+        return WorkerResult(report, self._skipped, read_requests(self.kube), locked)
 
 
 def _put_failed_last(plan: Plan, requests: Requests) -> Plan:
@@ -277,33 +269,31 @@ def _put_failed_last(plan: Plan, requests: Requests) -> Plan:
     return replace(plan, nodes=tuple(sorted(plan.nodes, key=rank)))
 
 
-def _was_held_back(node: Mapping[str, Any]) -> bool:
-    """Return whether a node's report shows that it was left out through no fault of its own."""
-    if node["error"]:
-        return node["error"]["code"] in HELD_BACK_CODES
+def _was_held_back(node: LoadedNode) -> bool:
+    """Return whether a node was left out through no fault of its own."""
+    if node.error:
+        return node.error.code in HELD_BACK_CODES
     # A host that fails its checks is skipped too.
-    return bool(node["skipped"]) and all(step["ok"] for step in node["steps"])
+    return bool(node.skipped) and all(step.ok for step in node.steps)
 
 
-def render_requests(result: WorkerResult, skipped: Collection[Problem] = ()) -> list[Block]:
-    blocks = render_report(result["report"]) if result["report"] else []
-    blocks += render_warnings(list(skipped))
-    if result["locked"]:
-        message = f"Another run is active, so the requests stay queued: {result['locked']}"
+def render_requests(result: WorkerResult) -> list[Block]:
+    blocks = render_report(result.report) if result.report else []
+    blocks += render_warnings(list(result.skipped.values()))
+    if result.locked:
+        message = f"Another run is active, so the requests stay queued: {result.locked}"
         blocks.append(build_text_block(message))
-    if result["queue"]:
-        names = [request["node"] for request in result["queue"]]
-        blocks.append(build_message_block(format_requests(result["queue"]), "requests", names))
+    if result.queue:
+        listing = format_requests(result.queue.values())
+        blocks.append(build_message_block(listing, "requests", result.queue))
     return blocks or [build_text_block("No request is pending.")]
 
 
-# Say which requests to drop.
-#
-# Any minion can send a request, for example at every boot, so one only ever adds a new node.
-
-
 def find_skips(kube: Kube, settings: Settings, names: Sequence[str]) -> dict[str, Problem]:
-    """Return why a request must not change some of these nodes."""
+    """Return why a request must not change some of these nodes.
+
+    Any minion can send a request, for example at every boot, so one only ever adds a new node.
+    """
     record = read_journal(kube)
     node_objects = {get_name(node_obj): node_obj for node_obj in kube.nodes()}
     left_out = find_left_out(record, node_objects, settings.nodes)

@@ -9,7 +9,6 @@ from functools import partial
 from itertools import chain
 
 from metalk8s_expand.cluster.certificates import expiry
-from metalk8s_expand.cluster.certificates.collection import summarize_expiry
 from metalk8s_expand.cluster.certificates.expiry import CertificatesByNode
 from metalk8s_expand.cluster.config.arguments import Selection
 from metalk8s_expand.cluster.config.settings import Settings
@@ -44,7 +43,7 @@ from metalk8s_expand.operations.pod_test.runner import (
 )
 from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.registration.blockers import find_blocker
-from metalk8s_expand.operations.status.overview import Overview, Unknown, summarize_api_servers
+from metalk8s_expand.operations.status.overview import Overview, Unknown
 from metalk8s_expand.operations.status.reader import (
     get_saltenvs,
     list_deployed_nodes,
@@ -53,7 +52,7 @@ from metalk8s_expand.operations.status.reader import (
     read_overview,
     read_proxies,
 )
-from metalk8s_expand.operations.status.schema import Health, HealthData
+from metalk8s_expand.operations.status.results import Health
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.formatting import MAX_FIRST_NAMES, format_first_names
 from metalk8s_expand.platform.documentation import locate_document
@@ -67,8 +66,6 @@ from metalk8s_expand.platform.messages import (
     describe_node,
     join_hints,
     label_with_node,
-    serialize_details,
-    serialize_texts,
     to_problem,
 )
 from metalk8s_expand.platform.salt import minions
@@ -161,27 +158,25 @@ def check_health(
         (problems if is_selected else warnings).insert(0, message)
     untested += checks.describe_unchecked_nodes()
     failed_servers = {each.node for each in problems if each.code == verification.API_SERVER_CODE}
-    data: HealthData = {
-        "healthy": not problems,
-        "nodes": len(settings.nodes),
-        "checked": len(declared),
-        "prepared": sorted(prepared),
-        "warnings": serialize_texts(warnings),
-        "warning_details": serialize_details(warnings),
-        "untested": serialize_texts(untested),
-        "untested_details": serialize_details(untested),
-        "overview": overview.as_dict(proxies.outdated, failed_servers),
-        "certificates": summarize_expiry(certificates, saltenvs),
-        "history": list_recent_runs(cluster.opts, MAX_HISTORY_ENTRIES),
-    }
+    error = None
     # An unhealthy etcd member is reported for etcd and for its node.
     if problems := list(dict.fromkeys(problems)):
         missing = [each.name for each in selected if each.name not in observed]
         hint = _build_hint(settings, advice, certificates, missing, len(problems))
         error = _build_error(cluster, problems, hint)
-        data |= {"retcode": error.retcode, "error": error.as_dict()}
-        return Health(data, error, warnings, untested)
-    return Health(data, None, warnings, untested)
+    return Health(
+        overview=replace(
+            overview, outdated_proxies=proxies.outdated, failed_servers=failed_servers
+        ),
+        declared_count=len(settings.nodes),
+        checked_count=len(declared),
+        prepared=sorted(prepared),
+        certificates=expiry.summarize(certificates, saltenvs),
+        history=list_recent_runs(cluster.opts, MAX_HISTORY_ENTRIES),
+        warnings=warnings,
+        untested=untested,
+        error=error,
+    )
 
 
 @dataclass(frozen=True)
@@ -406,7 +401,7 @@ def _check_other_api_servers(overview: Overview, already_checked: Collection[str
         and get_internal_ip(node_obj)
         and not termination.is_terminating(node_obj)
     ]
-    missing = summarize_api_servers(other_nodes, overview.endpoints)["missing"]
+    _, missing = replace(overview, nodes=other_nodes).split_api_servers()
     return [
         to_problem(
             Hint(

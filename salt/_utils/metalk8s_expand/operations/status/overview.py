@@ -4,22 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
-from typing import cast
+from typing import Any, cast
 
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
-from metalk8s_expand.operations.status.schema import (
-    ApiServersSummary,
-    DnsSummary,
-    EtcdSummary,
-    LockSummary,
-    NodeCount,
-    NodesSummary,
-    OverviewData,
-)
 from metalk8s_expand.platform.kubernetes.objects import (
     JsonMapping,
     NodeObject,
@@ -27,7 +18,7 @@ from metalk8s_expand.platform.kubernetes.objects import (
     get_labels,
     get_name,
 )
-from metalk8s_expand.platform.messages import serialize_details, serialize_texts
+from metalk8s_expand.platform.messages import Problem, serialize_details, serialize_texts
 from metalk8s_expand.platform.sanitize import sanitize_json
 from metalk8s_expand.runs.locking.rules import Lease
 from metalk8s_expand.runs.reports.report import describe_member
@@ -49,6 +40,20 @@ class Dns:
     deployment: JsonMapping
     pods: Sequence[PodObject]
 
+    @property
+    def ready(self) -> int:
+        return count_serving(self.pods)
+
+    @property
+    def wanted(self) -> int:
+        return health.count_replicas(self.deployment)[0]
+
+    @property
+    def nodes(self) -> list[str]:
+        """The nodes that run the ready Pods."""
+        specs = (pod.get("spec") or {} for pod in self.pods if _is_serving(pod))
+        return sorted({str(spec.get("nodeName", "")) for spec in specs})
+
 
 @dataclass(frozen=True)
 class Overview:
@@ -63,131 +68,135 @@ class Overview:
     lock: Lease | Unknown | None
     # Whether the holder of the lock is still renewing it.
     is_holder_alive: bool = True
+    # The nodes whose API proxy was found to lack an API server, even if no label says so.
+    outdated_proxies: Collection[str] = ()
+    # The nodes whose API server has failed a check, even if it still has an endpoint.
+    failed_servers: Collection[str | None] = ()
 
     @property
     def members(self) -> list[Member] | None:
         """The etcd members, or None if etcd did not respond."""
         return None if isinstance(self.etcd, Unknown) else list(self.etcd)
 
-    def as_dict(
-        self, outdated_proxies: Collection[str] = (), failed_servers: Collection[str | None] = ()
-    ) -> OverviewData:
-        """Return the JSON form, with all text made safe to print.
+    @property
+    def etcd_problems(self) -> list[Problem]:
+        return [] if isinstance(self.etcd, Unknown) else quorum.find_health_problems(self.etcd)
 
-        ``outdated_proxies`` adds nodes to those whose label says that their proxy is outdated.
-        The API servers of ``failed_servers`` count as missing even if they still have an endpoint.
-        """
-        stale_proxies = [
+    @property
+    def masters(self) -> list[NodeObject]:
+        return [node for node in self.nodes if roles.has_role(node, roles.MASTER)]
+
+    @property
+    def proxies_behind(self) -> list[str]:
+        return [
             get_name(node)
             for node in self.nodes
-            if STALE_PROXY_LABEL in get_labels(node) or get_name(node) in outdated_proxies
+            if STALE_PROXY_LABEL in get_labels(node) or get_name(node) in self.outdated_proxies
         ]
-        data: OverviewData = {
-            "nodes": summarize_nodes(self.nodes),
-            "etcd": summarize_etcd(self.etcd),
-            "api_servers": summarize_api_servers(self.nodes, self.endpoints, failed_servers),
-            "dns": summarize_dns(self.dns),
-            "proxies_behind": stale_proxies,
-            "lock": summarize_lock(self.lock, self.is_holder_alive),
+
+    @property
+    def held_lock(self) -> Lease | None:
+        return self.lock if isinstance(self.lock, Lease) and self.lock.holder else None
+
+    def group_by_role(self) -> dict[str, list[NodeObject]]:
+        groups: dict[str, list[NodeObject]] = {role: [] for role in roles.KNOWN}
+        for node in self.nodes:
+            for role in roles.parse_roles(get_labels(node)):
+                groups[role].append(node)
+        return {role: nodes for role, nodes in groups.items() if nodes}
+
+    def split_api_servers(self) -> tuple[list[str], list[str]]:
+        """Return the masters that are ready endpoints of the ``kubernetes`` Service, and the rest.
+
+        An API server that stops is removed from the endpoints within about fifteen seconds.
+        """
+        if isinstance(self.endpoints, Unknown):
+            return [], []
+        ready_addresses = set(health.list_ready_addresses({"items": self.endpoints}))
+        answering: list[str] = []
+        missing: list[str] = []
+        for node in self.masters:
+            name = get_name(node)
+            has_endpoint = not ready_addresses.isdisjoint(list_internal_ips(node))
+            (answering if has_endpoint and name not in self.failed_servers else missing).append(
+                name
+            )
+        return answering, missing
+
+    def as_dict(self) -> dict[str, Any]:
+        """A section that could not be read has the same keys, with None or empty values."""
+        answering, missing = self.split_api_servers()
+        dns = None if isinstance(self.dns, Unknown) else self.dns
+        held = self.held_lock
+        by_role = {role: _serialize_count(nodes) for role, nodes in self.group_by_role().items()}
+        data = {
+            "nodes": {**_serialize_count(self.nodes), "roles": by_role},
+            "etcd": self._serialize_etcd(),
+            "api_servers": {
+                "total": len(self.masters),
+                "answering": answering,
+                "missing": missing,
+                "unknown": _get_cause(self.endpoints),
+            },
+            "dns": {
+                "ready": dns.ready if dns else None,
+                "wanted": dns.wanted if dns else None,
+                "nodes": dns.nodes if dns else [],
+                "unknown": _get_cause(self.dns),
+            },
+            "proxies_behind": self.proxies_behind,
+            "lock": {
+                "held": None if isinstance(self.lock, Unknown) else held is not None,
+                "run": held.run if held else None,
+                "command": held.command if held else None,
+                "user": held.user if held else None,
+                "host": held.host if held else None,
+                "since": held.acquired if held else None,
+                "renewed": held.renewed if held else None,
+                "alive": self.is_holder_alive if held else None,
+                "unknown": _get_cause(self.lock),
+            },
         }
-        return cast(OverviewData, sanitize_json(data))
+        return cast("dict[str, Any]", sanitize_json(data))
 
-
-def summarize_nodes(nodes: Iterable[NodeObject]) -> NodesSummary:
-    overall = NodeCount(total=0, ready=0)
-    by_role = {role: NodeCount(total=0, ready=0) for role in roles.KNOWN}
-    for node in nodes:
-        for count in (overall, *(by_role[role] for role in roles.parse_roles(get_labels(node)))):
-            count["total"] += 1
-            count["ready"] += _is_serving(node)
-    return {**overall, "roles": {role: count for role, count in by_role.items() if count["total"]}}
-
-
-def summarize_etcd(members: Sequence[Member] | Unknown) -> EtcdSummary:
-    if isinstance(members, Unknown):
+    def _serialize_etcd(self) -> dict[str, Any]:
+        members = self.members or []
+        tolerance = quorum.compute_tolerance(members)
         return {
-            "members": [],
-            "voters": None,
-            "healthy": None,
-            "needed": None,
-            "failures": None,
-            "leader": None,
-            "db_size": None,
-            "alarms": [],
-            "problems": [],
-            "problem_details": [],
-            "unknown": members.cause,
+            "members": [describe_member(member) for member in members],
+            **(dict.fromkeys(tolerance) if self.members is None else tolerance),
+            "leader": find_leader(members),
+            "db_size": find_largest_db_size(members),
+            "alarms": list_alarms(members),
+            "problems": serialize_texts(self.etcd_problems),
+            "problem_details": serialize_details(self.etcd_problems),
+            "unknown": _get_cause(self.etcd),
         }
-    tolerance = quorum.compute_tolerance(members)
-    leader = next((member.name for member in members if member.is_leader), None)
-    db_sizes = [member.db_size for member in members if member.db_size is not None]
-    alarms = {alarm.kind for member in members for alarm in member.alarms}
-    problems = quorum.find_health_problems(members)
-    return {
-        "members": [describe_member(member) for member in members],
-        "voters": tolerance["voters"],
-        "healthy": tolerance["healthy"],
-        "needed": tolerance["needed"],
-        "failures": tolerance["failures"],
-        "leader": leader,
-        "db_size": max(db_sizes, default=None),
-        "alarms": sorted(alarms),
-        "problems": serialize_texts(problems),
-        "problem_details": serialize_details(problems),
-        "unknown": None,
-    }
 
 
-def summarize_api_servers(
-    nodes: Iterable[NodeObject],
-    endpoints: EndpointSlices | Unknown,
-    failed: Collection[str | None] = (),
-) -> ApiServersSummary:
-    """Report for each master Node whether it is a ready endpoint of the ``kubernetes`` Service.
-
-    An API server that stops is removed from the endpoints within about fifteen seconds.
-    """
-    masters = [node for node in nodes if roles.has_role(node, roles.MASTER)]
-    summary = ApiServersSummary(total=len(masters), answering=[], missing=[], unknown=None)
-    if isinstance(endpoints, Unknown):
-        summary["unknown"] = endpoints.cause
-        return summary
-
-    ready_addresses = set(health.list_ready_addresses({"items": endpoints}))
-    for node in masters:
-        is_missing = ready_addresses.isdisjoint(list_internal_ips(node)) or get_name(node) in failed
-        (summary["missing"] if is_missing else summary["answering"]).append(get_name(node))
-    return summary
+def find_leader(members: Iterable[Member]) -> str | None:
+    return next((member.name for member in members if member.is_leader), None)
 
 
-def summarize_dns(dns: Dns | Unknown) -> DnsSummary:
-    if isinstance(dns, Unknown):
-        return {"ready": None, "wanted": None, "nodes": [], "unknown": dns.cause}
-    ready_pods = [pod for pod in dns.pods if _is_serving(pod)]
-    node_names = {str((pod.get("spec") or {}).get("nodeName", "")) for pod in ready_pods}
-    wanted, _ = health.count_replicas(dns.deployment)
-    return {
-        "ready": len(ready_pods),
-        "wanted": wanted,
-        "nodes": sorted(node_names),
-        "unknown": None,
-    }
+def find_largest_db_size(members: Iterable[Member]) -> int | None:
+    return max((member.db_size for member in members if member.db_size is not None), default=None)
+
+
+def list_alarms(members: Iterable[Member]) -> list[str]:
+    return sorted({alarm.kind for member in members for alarm in member.alarms})
+
+
+def count_serving(objects: Iterable[NodeObject | PodObject]) -> int:
+    return sum(map(_is_serving, objects))
 
 
 def _is_serving(obj: NodeObject | PodObject) -> bool:
     return health.is_ready(obj) and not termination.is_terminating(obj)
 
 
-def summarize_lock(lease: Lease | Unknown | None, is_holder_alive: bool) -> LockSummary:
-    held = lease if isinstance(lease, Lease) and lease.holder else None
-    return {
-        "held": None if isinstance(lease, Unknown) else held is not None,
-        "run": held.run if held else None,
-        "command": held.command if held else None,
-        "user": held.user if held else None,
-        "host": held.host if held else None,
-        "since": held.acquired if held else None,
-        "renewed": held.renewed if held else None,
-        "alive": is_holder_alive if held else None,
-        "unknown": lease.cause if isinstance(lease, Unknown) else None,
-    }
+def _serialize_count(nodes: Sequence[NodeObject]) -> dict[str, int]:
+    return {"total": len(nodes), "ready": count_serving(nodes)}
+
+
+def _get_cause(section: object) -> str | None:
+    return section.cause if isinstance(section, Unknown) else None

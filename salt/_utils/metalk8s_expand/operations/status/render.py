@@ -3,28 +3,22 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
-from typing import TypeVar
+from collections.abc import Mapping, Sequence
 
 from metalk8s_expand.cluster.certificates.expiry import ExpirySummary
-from metalk8s_expand.cluster.etcd import snapshot_policy
+from metalk8s_expand.cluster.etcd import quorum, snapshot_policy
 from metalk8s_expand.deployments.interface.traits import Adjustment, AdjustmentState, SaltenvData
 from metalk8s_expand.operations.queue.rules import format_requests
-from metalk8s_expand.operations.status.schema import (
-    ApiServersSummary,
-    ConfigurationData,
-    DnsSummary,
-    EtcdSummary,
-    Health,
-    LockSummary,
-    NodesSummary,
-    NodeState,
-    NodeStatusData,
-    OverviewData,
-    PreparedHostData,
-    Section,
-    StatusData,
+from metalk8s_expand.operations.status.overview import (
+    Dns,
+    Overview,
+    Unknown,
+    count_serving,
+    find_largest_db_size,
+    find_leader,
+    list_alarms,
 )
+from metalk8s_expand.operations.status.results import Health, NodeState, Status
 from metalk8s_expand.platform.console.formatting import (
     format_count,
     format_first_names,
@@ -46,16 +40,9 @@ from metalk8s_expand.platform.console.text import (
     build_paragraph,
     build_text_block,
 )
-from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.messages import (
-    MessageList,
-    Problem,
-    label_with_node,
-    load_hint,
-    load_problems,
-)
+from metalk8s_expand.platform.messages import MessageList, label_with_node
 from metalk8s_expand.runs.reports.render import render_history
-from metalk8s_expand.runs.reports.report import format_tolerance
+from metalk8s_expand.runs.reports.report import UNSTARTED_MEMBER, format_tolerance
 
 MAX_CERTIFICATE_ROWS = 5
 # Other states are styled as warnings.
@@ -73,126 +60,117 @@ ADJUSTMENT_VERBS = {
     AdjustmentState.UNAVAILABLE: "will not",
 }
 
-AnySection = TypeVar("AnySection", bound=Section)
-
 
 def render_status(
-    data: StatusData,
-    error: ExpandError | None,
-    node_problems: Sequence[Problem],
-    warnings: Sequence[Problem],
-    current_run: MessageList | None,
-    verbose: bool,
+    status: Status, current_run: MessageList | None, configuration: Mapping[str, object]
 ) -> list[Block]:
-    node_names = {*data["nodes"], *data["undeclared"]}
-    blocks = render_error(error) if error else []
-    blocks += [render_overview(data["overview"]), _render_nodes(data)]
-    etcd = data["overview"]["etcd"]
-    problems = [*load_problems(etcd["problems"], etcd["problem_details"]), *node_problems]
-    if problems:
+    names = status.nodes
+    blocks = render_error(status.error) if status.error else []
+    blocks += [render_overview(status.overview), _render_nodes(status)]
+    node_problems = [problem for node in status.nodes.values() for problem in node.problems]
+    if problems := [*status.overview.etcd_problems, *node_problems]:
         heading = build_paragraph(Segment("Problems:", "bad"))
-        blocks.append(build_list_block(heading, group_messages(problems, node_names), "problems"))
+        blocks.append(build_list_block(heading, group_messages(problems, names), "problems"))
 
-    if data["certificates"]:
-        blocks.append(_render_certificates(data["certificates"]))
+    if status.certificates:
+        blocks.append(_render_certificates(status.certificates))
     if current_run:
-        blocks.append(build_message_block(current_run, "nodes", node_names))
-    if data["queue"]:
-        blocks.append(build_message_block(format_requests(data["queue"]), "requests", node_names))
-    blocks.append(render_history(data["history"]))
-    if data["saltenvs"]:
-        blocks.append(_render_saltenvs(data["saltenvs"]))
-    if verbose:
-        blocks.append(_render_configuration(data["configuration"]))
-    return blocks + render_warnings(warnings)
+        blocks.append(build_message_block(current_run, "nodes", names))
+    if status.requests:
+        blocks.append(build_message_block(format_requests(status.requests), "requests", names))
+    blocks.append(render_history(status.history))
+    if status.saltenvs:
+        blocks.append(_render_saltenvs(status.saltenvs))
+    if configuration:
+        lines = [f"{key}: {value}" for key, value in configuration.items()]
+        entries = tuple((build_paragraph(line),) for line in lines)
+        blocks.append(Block(entries=entries, noun="values"))
+    return blocks + render_warnings(status.warnings)
 
 
 def render_health(health: Health) -> list[Block]:
-    data = health.data
-    blocks = [render_overview(data["overview"])]
-    if data["certificates"]:
-        blocks.append(_render_certificates(data["certificates"]))
-    if data["prepared"]:
-        blocks.append(
-            build_text_block(
-                Segment("Prepared, not joined yet: ", "title"), format_first_names(data["prepared"])
-            )
-        )
-    blocks.append(render_history(data["history"]))
+    blocks = [render_overview(health.overview)]
+    if health.certificates:
+        blocks.append(_render_certificates(health.certificates))
+    if health.prepared:
+        title = Segment("Prepared, not joined yet: ", "title")
+        blocks.append(build_text_block(title, format_first_names(health.prepared)))
+    blocks.append(render_history(health.history))
     blocks += render_warnings(health.warnings)
     if health.error:
         return blocks + render_error(health.error)
 
     blocks += render_warnings(health.untested, Segment("Not tested: ", "warn"))
-    scope = format_count(data["nodes"], "declared node")
-    if data["checked"] < data["nodes"]:
-        scope = f"checked {data['checked']} of {scope}"
+    scope = format_count(health.declared_count, "declared node")
+    if health.checked_count < health.declared_count:
+        scope = f"checked {health.checked_count} of {scope}"
     outcome = build_text_block(Segment("Healthy: ", "good"), f"all checks passed; {scope}")
     return [*blocks, outcome]
 
 
-def render_overview(overview: OverviewData) -> Block:
+def render_overview(overview: Overview) -> Block:
     rows: tuple[Row, ...] = (
-        ("nodes", _describe_node_counts(overview["nodes"])),
-        ("etcd", _describe_section(overview["etcd"], _describe_etcd)),
-        ("API servers", _describe_section(overview["api_servers"], _describe_api_servers)),
-        ("DNS", _describe_section(overview["dns"], _describe_dns)),
-        ("API proxies", _describe_proxies(overview["proxies_behind"])),
-        ("lock", _describe_section(overview["lock"], _describe_lock)),
+        ("nodes", _describe_node_counts(overview)),
+        ("etcd", _describe_etcd(overview)),
+        ("API servers", _describe_api_servers(overview)),
+        ("DNS", _describe_dns(overview.dns)),
+        ("API proxies", _describe_proxies(overview.proxies_behind)),
+        ("lock", _describe_lock(overview)),
     )
     return Block(header=("cluster", "state"), rows=rows, noun="rows")
 
 
-def _describe_section(section: AnySection, describe: Callable[[AnySection], Segment]) -> Segment:
-    if section["unknown"]:
-        return Segment(f"unknown: {section['unknown']}", "warn")
-    return describe(section)
+def _describe_unknown(section: Unknown) -> Segment:
+    return Segment(f"unknown: {section.cause}", "warn")
 
 
-def _describe_node_counts(nodes: NodesSummary) -> Segment:
-    text = f"{nodes['ready']} of {nodes['total']} ready"
-    role_counts = [
-        f"{role} {count['ready']}/{count['total']}" for role, count in nodes["roles"].items()
-    ]
-    if role_counts:
-        text += f" ({', '.join(role_counts)})"
-    return Segment(text, "good" if nodes["ready"] == nodes["total"] else "bad")
+def _describe_node_counts(overview: Overview) -> Segment:
+    ready, total = count_serving(overview.nodes), len(overview.nodes)
+    text = f"{ready} of {total} ready"
+    if groups := overview.group_by_role():
+        counts = [f"{role} {count_serving(nodes)}/{len(nodes)}" for role, nodes in groups.items()]
+        text += f" ({', '.join(counts)})"
+    return Segment(text, "good" if ready == total else "bad")
 
 
-def _describe_etcd(etcd: EtcdSummary) -> Segment:
-    """Describe etcd in one line. Its problems are explained in full below the table."""
-    clauses = [format_tolerance(etcd), f"leader {etcd['leader'] or 'unknown'}"]
-    if etcd["db_size"] is not None:
-        clauses.append(f"database {snapshot_policy.format_size(etcd['db_size'])}")
-    if etcd["alarms"]:
-        clauses.append(f"alarm: {', '.join(etcd['alarms'])}")
-    unhealthy = [member["name"] for member in etcd["members"] if not member["healthy"]]
-    if unhealthy:
-        clauses.append(f"unhealthy: {', '.join(unhealthy)}")
-    learners = [member["name"] for member in etcd["members"] if member["learner"]]
-    if learners:
-        clauses.append(f"learner: {', '.join(learners)}")
-    return Segment("; ".join(clauses), "bad" if etcd["problems"] else "good")
+def _describe_etcd(overview: Overview) -> Segment:
+    """Its problems are explained in full below the table."""
+    members = overview.etcd
+    if isinstance(members, Unknown):
+        return _describe_unknown(members)
+    tolerance = format_tolerance(quorum.compute_tolerance(members))
+    clauses = [tolerance, f"leader {find_leader(members) or 'unknown'}"]
+    if (db_size := find_largest_db_size(members)) is not None:
+        clauses.append(f"database {snapshot_policy.format_size(db_size)}")
+    lists = {
+        "alarm": list_alarms(members),
+        "unhealthy": [each.name or UNSTARTED_MEMBER for each in members if not each.healthy],
+        "learner": [each.name or UNSTARTED_MEMBER for each in members if each.learner],
+    }
+    clauses += [f"{label}: {', '.join(names)}" for label, names in lists.items() if names]
+    return Segment("; ".join(clauses), "bad" if overview.etcd_problems else "good")
 
 
-def _describe_api_servers(servers: ApiServersSummary) -> Segment:
-    if not servers["total"]:
+def _describe_api_servers(overview: Overview) -> Segment:
+    if isinstance(overview.endpoints, Unknown):
+        return _describe_unknown(overview.endpoints)
+    if not overview.masters:
         return Segment("no Node has the master role", "warn")
-    text = f"{len(servers['answering'])} of {servers['total']} serving"
-    if servers["missing"]:
-        return Segment(f"{text}; not in the endpoints: {format_names(servers['missing'])}", "bad")
-    return Segment(f"{text}: {format_names(servers['answering'])}", "good")
+    answering, missing = overview.split_api_servers()
+    text = f"{len(answering)} of {len(overview.masters)} serving"
+    if missing:
+        return Segment(f"{text}; not in the endpoints: {format_names(missing)}", "bad")
+    return Segment(f"{text}: {format_names(answering)}", "good")
 
 
-def _describe_dns(dns: DnsSummary) -> Segment:
-    text = f"{dns['ready']} of {dns['wanted']} CoreDNS Pods ready"
-    if dns["nodes"]:
-        text += f", on {_format_node_list(dns['nodes'])}"
-    if not dns["ready"]:
+def _describe_dns(dns: Dns | Unknown) -> Segment:
+    if isinstance(dns, Unknown):
+        return _describe_unknown(dns)
+    text = f"{dns.ready} of {dns.wanted} CoreDNS Pods ready"
+    if not dns.ready:
         return Segment(text, "bad")
-    if dns["ready"] < (dns["wanted"] or 0):
-        return Segment(text, "warn")
-    return Segment(text, "good")
+    text += f", on {_format_node_list(dns.nodes)}"
+    return Segment(text, "warn" if dns.ready < dns.wanted else "good")
 
 
 def _describe_proxies(outdated: Sequence[str]) -> Segment:
@@ -205,31 +183,33 @@ def _format_node_list(names: Sequence[str]) -> str:
     return f"{format_count(len(names), 'node')}: {format_names(names)}"
 
 
-def _describe_lock(lock: LockSummary) -> Segment:
-    if not lock["held"]:
+def _describe_lock(overview: Overview) -> Segment:
+    if isinstance(overview.lock, Unknown):
+        return _describe_unknown(overview.lock)
+    lease = overview.held_lock
+    if lease is None:
         return Segment("free")
     holder = (
-        f"run {lock['run'] or '?'} ({lock['command'] or '?'})"
-        f", started by {lock['user'] or '?'} on {lock['host'] or '?'}"
+        f"run {lease.run or '?'} ({lease.command or '?'})"
+        f", started by {lease.user or '?'} on {lease.host or '?'}"
     )
-    if lock["alive"]:
-        text = f"held by {holder}, since {lock['since']},"
+    if overview.is_holder_alive:
+        text = f"held by {holder}, since {lease.acquired},"
     else:
         text = f"stale: {holder}, is gone, so the next run takes it over;"
-    return Segment(f"{text} last renewed {lock['renewed']}", "warn")
+    return Segment(f"{text} last renewed {lease.renewed}", "warn")
 
 
-def _render_nodes(data: StatusData) -> Block:
-    """Render the table of nodes. Similar nodes can share a row, and ready nodes come last."""
-    prepared = data["prepared_hosts"]
-    nodes: dict[str, NodeStatusData] = {**data["nodes"], **data["undeclared"]}
+def _render_nodes(status: Status) -> Block:
+    """Similar nodes can share a row, and ready nodes come last."""
+    nodes, preparations = status.nodes, status.preparations
     cells = []
-    for name in dict.fromkeys([*nodes, *prepared]):
-        node_roles = nodes[name]["roles"] if name in nodes else prepared[name]["roles"]
-        state = NodeState(nodes[name]["state"]) if name in nodes else NodeState.NOT_REGISTERED
-        words = [state.value] if name in data["nodes"] else [state.value, "not declared"]
-        if name in prepared and state is not NodeState.IN_PROGRESS:
-            words.append(_describe_preparation(prepared[name]))
+    for name in dict.fromkeys([*nodes, *preparations]):
+        node_roles = (nodes.get(name) or preparations[name]).roles
+        state = nodes[name].state if name in nodes else NodeState.NOT_REGISTERED
+        words = [state.value] if name in status.declared else [state.value, "not declared"]
+        if name in preparations and state is not NodeState.IN_PROGRESS:
+            words.append(_describe_preparation(status, name))
         label = Segment(", ".join(words), STATE_STYLES.get(state, "warn"))
         cells.append((name, (", ".join(node_roles), label)))
     cells.sort(key=lambda each: each[1][1].style == "good")
@@ -237,28 +217,25 @@ def _render_nodes(data: StatusData) -> Block:
     return Block(header=("node", "roles", "state"), rows=tuple(rows), noun="rows")
 
 
-def _describe_preparation(host: PreparedHostData) -> str:
-    if not host["complete"]:
+def _describe_preparation(status: Status, name: str) -> str:
+    if not status.preparations[name].is_complete:
         return "partly prepared"
-    return f"outdated: {host['outdated']}" if host["outdated"] else "prepared"
+    gap = status.explain_gap(name)
+    return f"outdated: {gap}" if gap else "prepared"
 
 
 def _render_certificates(summaries: Mapping[str, ExpirySummary]) -> Block:
     """Render the certificates that expire first, and list the nodes with unreadable ones."""
-    readable = [name for name, summary in summaries.items() if "days_left" in summary]
-    readable.sort(key=lambda name: summaries[name]["days_left"])
-    rows: list[Row] = []
-    for name in readable[:MAX_CERTIFICATE_ROWS]:
-        summary = summaries[name]
-        days_left = math.floor(summary["days_left"])
-        rows.append((name, summary["first"], summary["not_after"], str(days_left)))
-
+    readable = [(name, summary.first) for name, summary in summaries.items() if summary.first]
+    readable.sort(key=lambda each: each[1].days_left)
+    rows = tuple(
+        (name, first.purpose, first.not_after, str(math.floor(first.days_left)))
+        for name, first in readable[:MAX_CERTIFICATE_ROWS]
+    )
     failures = [
-        label_with_node(
-            "certificates-unknown", name, load_hint(summary["unknown"], summary.get("commands"))
-        )
+        label_with_node("certificates-unknown", name, summary.unknown)
         for name, summary in summaries.items()
-        if "unknown" in summary
+        if summary.unknown
     ]
     entries = build_list_block(None, group_messages(failures, summaries)).entries
 
@@ -269,7 +246,7 @@ def _render_certificates(summaries: Mapping[str, ExpirySummary]) -> Block:
     else:
         heading = "Certificates could not be read:"
     header = ("node", "certificate", "expires", "days left")
-    return Block(build_paragraph(Segment(heading, "title")), header, tuple(rows), entries, "nodes")
+    return Block(build_paragraph(Segment(heading, "title")), header, rows, entries, "nodes")
 
 
 def _render_saltenvs(saltenvs: Mapping[str, SaltenvData]) -> Block:
@@ -294,14 +271,3 @@ def _format_adjustments(saltenv: SaltenvData) -> str:
             clauses.append(f"{verb}: {', '.join(labels)}")
     text = "; ".join(clauses) or "adjustments unknown"
     return f"{text}, because {saltenv['reason']}" if saltenv["reason"] else text
-
-
-def _render_configuration(configuration: ConfigurationData) -> Block:
-    """Render one line for each setting, saying where its value came from."""
-    kubeconfig = configuration["kubeconfig"]
-    context = f", context {kubeconfig['context']}" if kubeconfig["context"] else ""
-    lines = [f"Kubeconfig: {kubeconfig['path']}{context}, from {kubeconfig['source']}"]
-    for key, setting in configuration["cluster"].items():
-        lines.append(f"{key}: {', '.join(setting['value'])}, from {setting['source']}")
-    entries = tuple((build_paragraph(line),) for line in lines)
-    return Block(entries=entries, noun="values")

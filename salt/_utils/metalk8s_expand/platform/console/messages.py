@@ -169,6 +169,7 @@ class LoadedError(NamedTuple):
     job: str | None
     log: Hint
     retcode: int | None
+    code: str | None
 
 
 def load_error(data: Mapping[str, Any]) -> LoadedError:
@@ -181,6 +182,7 @@ def load_error(data: Mapping[str, Any]) -> LoadedError:
         data.get("job"),
         load_hint(data.get("log"), commands),
         data.get("retcode"),
+        data.get("code"),
     )
 
 

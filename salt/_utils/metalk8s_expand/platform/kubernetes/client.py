@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any, TypedDict, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, UnreachableError
@@ -297,12 +297,6 @@ def explain_forbidden(what: str, request: Callable[[], Result]) -> Result:
         ) from error
 
 
-class KubeconfigData(TypedDict):
-    path: str
-    context: str | None
-    source: str
-
-
 @dataclass(frozen=True)
 class Kubeconfig:
     """A kubeconfig file and the context to use."""
@@ -315,7 +309,11 @@ class Kubeconfig:
     # The master's configuration, which determines how a broken kubeconfig is repaired.
     opts: Mapping[str, Any] = field(default_factory=dict, compare=False, repr=False)
 
-    def as_dict(self) -> KubeconfigData:
+    def __str__(self) -> str:
+        context = f", context {self.context}" if self.context else ""
+        return f"{self.path}{context}, from {self.source}"
+
+    def as_dict(self) -> dict[str, str | None]:
         return {"path": self.path, "context": self.context, "source": self.source}
 
     def connect(self) -> Kube:

@@ -37,6 +37,8 @@ UNCHANGED_CODE = "node-unchanged"
 
 
 READY = "ready"
+# An etcd member has no name until it starts.
+UNSTARTED_MEMBER = "(never started)"
 
 DEAD_PEERS_CODE = "dead-bgp-peers"
 PROXY_RESTART_CODE = "api-proxies-restart"
@@ -271,7 +273,7 @@ def describe_cluster(
 
 def describe_member(member: Member) -> MemberData:
     return {
-        "name": member.name or "(never started)",
+        "name": member.name or UNSTARTED_MEMBER,
         "learner": member.learner,
         "healthy": member.healthy,
         "leads": member.is_leader,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
 import pytest
@@ -10,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from metalk8s_expand.cluster.certificates import expiry
-from metalk8s_expand.cluster.certificates.collection import collect_certificates, summarize_expiry
+from metalk8s_expand.cluster.certificates.collection import collect_certificates
 from tests.fakes.minions import FakeMinions
 
 ANSWER = {
@@ -55,17 +54,17 @@ def observed(minions: FakeMinions, names: list[str]) -> dict[str, Any]:
 def test_summary_of_unresponsive_node_gives_reason(answer: Any, wanted: str) -> None:
     by_node = observed(FakeMinions({"a": answer}), ["a"])
     assert wanted in str(by_node["a"])
-    assert set(summarize_expiry(by_node, {})["a"]) - {"commands"} == {"unknown"}
+    assert set(expiry.summarize(by_node, {})["a"].as_dict()) - {"commands"} == {"unknown"}
 
 
 def test_overview_lists_first_certificate_to_expire() -> None:
-    rows = summarize_expiry(observed(FakeMinions({"a": ANSWER, "b": {}}), ["a", "b"]), {})
-    assert rows["a"] == {
+    rows = expiry.summarize(observed(FakeMinions({"a": ANSWER, "b": {}}), ["a", "b"]), {})
+    assert rows["a"].as_dict() == {
         "first": "kubelet-client",
         "not_after": "2027-01-01T00:00:00Z",
         "days_left": 1.0,
     }
-    assert "unknown" in rows["b"]
+    assert rows["b"].unknown
 
 
 def test_thousands_of_minions_are_queried_in_batches_until_master_is_unreachable() -> None:
@@ -109,6 +108,4 @@ def test_malformed_response_affects_only_its_node(answer: Any) -> None:
     assert [
         text for text in messages if " of b " in text and "kubelet-client of b" not in text
     ] == []
-    assert json.dumps(summarize_expiry(by_node, {})["b"]) == json.dumps(
-        summarize_expiry({"b": ANSWER}, {})["b"]
-    )
+    assert expiry.summarize(by_node, {})["b"] == expiry.summarize({"b": ANSWER}, {})["b"]

@@ -86,7 +86,7 @@ def test_unreadable_file_is_a_problem() -> None:
     assert serialize_texts(problems(certificates)) == [
         "certificate apiserver of cp-1: /x.crt: it is missing"
     ]
-    assert expiry.find_first_to_expire(certificates) is None
+    assert expiry.summarize({"cp-1": certificates}, {})["cp-1"].first is None
 
 
 def test_served_certificate_that_differs_is_a_problem() -> None:
@@ -107,7 +107,7 @@ def test_files_of_unknown_purpose_are_ignored() -> None:
         "kubelet-client": entry(20, "kubelet-client"),
     }
     assert problems(certificates) == []
-    assert expiry.find_first_to_expire(certificates) == {
+    assert expiry.summarize({"cp-1": certificates}, {})["cp-1"].as_dict() == {
         "first": "kubelet-client",
         "not_after": "2027-01-01T00:00:00Z",
         "days_left": 20.0,
@@ -115,15 +115,14 @@ def test_files_of_unknown_purpose_are_ignored() -> None:
 
 
 def test_first_returns_certificate_that_expires_first() -> None:
-    problem = expiry.find_first_to_expire(
-        {
-            "apiserver": entry(3),
-            "ca": entry(2.5),
-            "scheduler": {"path": "", "error": "it is missing"},
-        }
-    )
-    assert problem is not None
-    assert (problem["first"], problem["days_left"]) == ("ca", 2.5)
+    certificates = {
+        "apiserver": entry(3),
+        "ca": entry(2.5),
+        "scheduler": {"path": "", "error": "it is missing"},
+    }
+    first, unknown = expiry.summarize({"cp-1": certificates}, {})["cp-1"]
+    assert first and "it is missing" in str(unknown)
+    assert (first.purpose, first.days_left) == ("ca", 2.5)
 
 
 def test_unknown_certificates_are_a_problem() -> None:

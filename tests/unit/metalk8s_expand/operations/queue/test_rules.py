@@ -130,12 +130,12 @@ def test_text_shows_state_of_each_request() -> None:
     waiting = Request("w-1", 0.0)
     failing = Request("w-2", 0.0, 2, 5.0, "it broke")
     parked = Request("w-3", 0.0, MAX_ATTEMPTS, 5.0, "it broke")
-    listing = format_requests(request.as_dict() for request in (waiting, failing, parked))
+    listing = format_requests([waiting, failing, parked])
     text = "\n".join(map(str, listing.messages))
     assert "w-1: waiting\n" in text
     assert "w-2: attempt 2 of 5: it broke; the worker will retry it" in text
     assert "salt-run metalk8s_expand.request w-3 retry=True" in text
     assert format_requests([]).messages == []
     assert waiting.with_error("the API is away").as_dict()["error"] == "the API is away"
-    listing = format_requests([waiting.with_error("the API is away").as_dict()])
+    listing = format_requests([waiting.with_error("the API is away")])
     assert list(map(str, listing.messages)) == ["w-1: waiting: the API is away"]

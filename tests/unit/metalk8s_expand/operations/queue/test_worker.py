@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import mock
@@ -13,8 +14,8 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan, SelectPlan
 from metalk8s_expand.operations.expansion.steps import EXPANSION_STEPS
 from metalk8s_expand.operations.queue.rules import ATTEMPT_IN_PROGRESS, MAX_ATTEMPTS
-from metalk8s_expand.operations.queue.store import list_requests, read_requests, submit_request
-from metalk8s_expand.operations.queue.worker import QueueWorker, render_requests
+from metalk8s_expand.operations.queue.store import read_requests, submit_request
+from metalk8s_expand.operations.queue.worker import QueueWorker, WorkerResult, render_requests
 from metalk8s_expand.platform.console.text import render_text
 from metalk8s_expand.platform.errors import (
     ExpandError,
@@ -87,7 +88,8 @@ class Site:
         if self.error:
             raise self.error
         nodes = [self._node(item.node.name) for item in plan.nodes]
-        return {"nodes": nodes, "retcode": 8 if self.failing else 0}
+        retcode = 8 if self.failing else 0
+        return {"id": "1", "ok": not retcode, "retcode": retcode, "elapsed": 0, "nodes": nodes}
 
     def _node(self, name: str) -> dict[str, Any]:
         reason = self.failing.get(name)
@@ -102,7 +104,7 @@ class Site:
             "name": name,
             "ok": reason is None,
             "error": error,
-            "steps": [{"ok": reason is None}],
+            "steps": [{"name": "verify", "elapsed": 0, "ok": reason is None}],
             "skipped": reason if reason and not error else None,
         }
 
@@ -115,6 +117,9 @@ class Site:
             submit_request(self.kube, self.settings, name, False, self.clock)
 
     def work(self) -> dict[str, Any]:
+        return self.process().as_dict()
+
+    def process(self) -> WorkerResult:
         for name in self.there:
             self.kube.nodes_by_name[name] = {"metadata": {"name": name}, "status": DEPLOYED}
         turn = QueueWorker(self.kube, self, self.settings, self.expand, self.clock)
@@ -122,7 +127,10 @@ class Site:
 
     @property
     def asked(self) -> dict[str, Any]:
-        return {row["node"]: (row["attempts"], row["error"]) for row in list_requests(self.kube)}
+        return {
+            name: (each.attempts, each.error or None)
+            for name, each in read_requests(self.kube).items()
+        }
 
 
 @pytest.fixture
@@ -172,8 +180,8 @@ def test_requests_stay_while_other_run_holds_lock(site: Site) -> None:
         }
     }
     site.error = LockedError("held by another")
-    result = site.work()
-    assert (result["locked"], result["retcode"], site.waits) == ("held by another", 0, [0])
+    result = site.process()
+    assert (result.locked, result.as_dict()["retcode"], site.waits) == ("held by another", 0, [0])
     assert site.asked == {"w-1": (0, None)}
     assert "Another run is active, so the requests stay queued: held by another" in render_text(
         render_requests(result)
@@ -202,7 +210,7 @@ def test_failed_request_is_retried_up_to_limit(site: Site) -> None:
         site.clock.sleep(10)
         site.work()
     assert site.expansions == [("w-1", "w-2")] + [("w-1",)] * (MAX_ATTEMPTS - 1)
-    assert list_requests(site.kube)[0]["parked"]
+    assert read_requests(site.kube)["w-1"].is_parked
     site.ask("w-1")
     site.work()
     assert len(site.expansions) == MAX_ATTEMPTS, (
@@ -302,11 +310,11 @@ def test_request_of_node_no_longer_declared_is_removed(site: Site) -> None:
 
 
 def test_result_is_rendered_as_text(site: Site) -> None:
-    assert render_text(render_requests(site.work())) == "No request is pending."
+    assert render_text(render_requests(site.process())) == "No request is pending."
     site.ask("w-1")
     site.failing = {"w-1": "it broke"}
     assert "w-1: attempt 1 of 5: it broke" in render_text(
-        render_requests({**site.work(), "report": None})
+        render_requests(replace(site.process(), report=None))
     )
 
 

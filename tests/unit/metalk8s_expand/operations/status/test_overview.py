@@ -6,7 +6,7 @@ from typing import Any
 
 from metalk8s_expand.cluster.etcd.members import Alarm
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
-from metalk8s_expand.operations.status.overview import Dns, Overview, Unknown, summarize_lock
+from metalk8s_expand.operations.status.overview import Dns, Overview, Unknown
 from metalk8s_expand.operations.status.render import render_overview
 from metalk8s_expand.platform.console.text import render_text
 from metalk8s_expand.runs.locking import rules
@@ -52,7 +52,7 @@ def endpoints(*addresses: str) -> list[dict[str, Any]]:
 
 def render_states(overview: Overview) -> list[str]:
     """Return the state in each row below the header."""
-    lines = render_text([render_overview(overview.as_dict())], 200).splitlines()
+    lines = render_text([render_overview(overview)], 200).splitlines()
     return [line[len("API servers  ") :] for line in lines[1:]]
 
 
@@ -115,7 +115,7 @@ def test_cluster_without_masters_has_no_api_server_to_count() -> None:
 
 def test_released_lock_is_free() -> None:
     released = rules.Lease.from_stored({"spec": {"holderIdentity": None}})
-    assert summarize_lock(released, is_holder_alive=True)["held"] is False
+    assert Overview([], [], [], Unknown("x"), released).as_dict()["lock"]["held"] is False
 
 
 def test_fleet_fits_on_a_screen() -> None:
@@ -124,7 +124,7 @@ def test_fleet_fits_on_a_screen() -> None:
         node_obj["metadata"]["labels"][STALE_PROXY_LABEL] = "true"
     unreadable = Unknown("no etcd member responds " + "https://192.0.2.1:2379 " * 20)
     lines = render_text(
-        [render_overview(Overview(nodes, unreadable, [], unreadable, None).as_dict())]
+        [render_overview(Overview(nodes, unreadable, [], unreadable, None))]
     ).splitlines()
     assert len(lines) < 30
     assert max(map(len, lines)) <= 80
