@@ -8,7 +8,7 @@ they perform a dry run when called with test=True.
 import os
 
 from metalk8s_expand.cluster.config.sources import read_run_arguments, reject_ambiguous_label
-from metalk8s_expand.commands.boundary import drop_salt_kwargs
+from metalk8s_expand.commands.boundary import build_failed_state, drop_salt_kwargs
 from metalk8s_expand.commands.state_result import build_state_result
 from metalk8s_expand.loader import detect_mixed_installation
 from metalk8s_expand.platform.errors import SettingsError
@@ -48,7 +48,7 @@ def expanded(name, dry_run=False, **kwargs):
         if not kwargs.keys() & {"nodes", "profiles", "plan"}:
             reject_ambiguous_label(_read_master_opts(), name)
     except SettingsError as error:
-        return build_state_result(name, {"error": error.as_dict()})
+        return build_failed_state(name, error)
     return _call_runner(name, "expand", {"dry_run": dry_run, **kwargs})
 
 
@@ -63,7 +63,7 @@ def expanded_from_pillar(name):
     try:
         arguments = read_run_arguments(_read_master_opts(), __pillar__)
     except SettingsError as error:
-        return build_state_result(name, {"error": error.as_dict()})
+        return build_failed_state(name, error)
     return _call_runner(name, "expand", arguments)
 
 

@@ -219,6 +219,12 @@ def roster_boundary(function: Callable[P, R]) -> Callable[P, R]:
     return wrapper
 
 
+def build_failed_state(name: str, error: ExpandError) -> FailedStateResult:
+    return FailedStateResult(
+        name=name, changes={}, result=False, comment=str(error), error=error.as_dict()
+    )
+
+
 def state_boundary(function: Callable[..., Any]) -> Callable[..., StateResult]:
     """Turn a function that returns its changes into a Salt state function.
 
@@ -232,9 +238,7 @@ def state_boundary(function: Callable[..., Any]) -> Callable[..., StateResult]:
             changes = function(name, *args, **kwargs)
         except ExpandError as error:
             log.error("%s: %s", function.__name__, error)
-            return FailedStateResult(
-                name=name, changes={}, result=False, comment=str(error), error=error.as_dict()
-            )
+            return build_failed_state(name, error)
         if not changes:
             return StateResult(name=name, changes={}, result=True, comment="Nothing to change.")
         changes = dict(changes) if isinstance(changes, Mapping) else {"changes": changes}

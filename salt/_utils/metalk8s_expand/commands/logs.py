@@ -77,7 +77,6 @@ def _ensure_node_exists(ctx: CommandContext, settings: Settings, name: str) -> N
 
 
 def _build_ssh_target(ctx: CommandContext, settings: Settings, name: str) -> Target:
-    """Return a node's SSH connection settings, from the pillar or else from its Node object."""
     node = settings.nodes.get(name)
     if node is None:
         # A rollback deletes the Node, and saves its manifest.
@@ -131,7 +130,6 @@ def fetch_node_logs(
 
 
 def _fetch_over_salt(node: str, max_lines: int, minions: Minions) -> list[LogPart]:
-    """Request the logs from the node's minion. Raises UnreachableError if it sends none."""
     responses = minions.run_job([node], MINION_FUNCTION, [max_lines, node])
     if node not in responses:
         raise UnreachableError("the minion has no accepted key, or does not respond")
@@ -145,7 +143,6 @@ def _fetch_over_salt(node: str, max_lines: int, minions: Minions) -> list[LogPar
 def _fetch_over_ssh(
     node: str, max_lines: int, ssh: SshClient, target: Target, timeout_s: float
 ) -> list[LogPart]:
-    """Run ``remote/read_logs.py`` on the host and return the logs that it prints."""
     request = json.dumps({"lines": max_lines, "node": node, "seconds": SCRIPT_TIMEOUT_S})
     result = ssh.run_script(
         target, read_logs, request, timeout_s + SCRIPT_TIMEOUT_S + SCRIPT_OVERHEAD_S

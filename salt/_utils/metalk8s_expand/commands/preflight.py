@@ -11,6 +11,7 @@ import logging
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
+from functools import partial
 from typing import Any, Literal, TypeVar
 
 from metalk8s_expand.cluster.config.arguments import Names, is_glob
@@ -41,7 +42,6 @@ from metalk8s_expand.platform.messages import (
 from metalk8s_expand.platform.remote.redact_logs import redact
 from metalk8s_expand.platform.sanitize import escape_jinja
 from metalk8s_expand.platform.ssh import client
-from metalk8s_expand.platform.ssh.host_keys import HostKey
 from metalk8s_expand.platform.ssh.process import run_on_all
 from metalk8s_expand.platform.ssh.target import Target
 
@@ -100,15 +100,15 @@ def host_keys(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
     declaration, pillar_entries = ctx.read_raw_declaration()
     settings, names = _select_hosts(ctx, ExpandRequest.parse(nodes, profiles), declaration)
 
-    def scan(node: NodeSpec) -> ScannedHostData:
-        entry = pillar_entries.get(node.name) or _build_pillar_entry(node)
-        return _scan_host(ctx, node, entry, settings.ssh_timeout)
-
-    results = run_on_all(settings.select_nodes(names), scan, settings.ssh_parallel)
-    hosts, unreachable = _split_results(results)
-    for name in _select_verified(ctx, settings, hosts):
-        hosts[name]["verified"] = True
-    is_verified = bool(hosts) and all(host["verified"] for host in hosts.values())
+    selected = settings.select_nodes(names)
+    scan = partial(_scan_host, ctx, settings.ssh_timeout)
+    scans, unreachable = _split_results(run_on_all(selected, scan, settings.ssh_parallel))
+    verified = _select_verified(ctx, settings, scans)
+    hosts = {
+        name: _describe_host(settings.nodes[name], pillar_entries.get(name), each, name in verified)
+        for name, each in scans.items()
+    }
+    is_verified = bool(scans) and verified == scans.keys()
     data = {"verified": is_verified, "hosts": hosts, **_serialize_errors(unreachable)}
     text = (
         render_host_keys(hosts, unreachable)
@@ -134,20 +134,22 @@ def _serialize_errors(errors: Mapping[str, ExpandError]) -> Result:
 
 
 def _select_verified(
-    ctx: CommandContext, settings: Settings, hosts: Mapping[str, ScannedHostData]
+    ctx: CommandContext, settings: Settings, scans: Mapping[str, client.Scan]
 ) -> set[str]:
     """Return the hosts whose minion vouches for their first key, if nothing contradicts that."""
     known_hosts = roster.build_settings(ctx.opts, settings).known_keys
 
     def is_contradicted(name: str) -> bool:
-        if hosts[name]["keys"][0]["key"] in known_hosts.revoked:
+        scan = scans[name]
+        lines = [key.line for key in scan.keys]
+        if lines[0] in known_hosts.revoked:
             return True
-        if hosts[name]["declared"]:
-            return hosts[name]["declared"] == "other"
-        known = known_hosts.find_keys(hosts[name]["host"], hosts[name]["port"])
-        return bool(known) and known.isdisjoint(key["key"] for key in hosts[name]["keys"])
+        if declared := settings.nodes[name].ssh.host_key:
+            return declared not in lines
+        known = known_hosts.find_keys(scan.host, scan.port)
+        return bool(known) and known.isdisjoint(lines)
 
-    presented = {name: HostKey(*host["keys"][0]["key"].split()) for name, host in hosts.items()}
+    presented = {name: scan.keys[0] for name, scan in scans.items()}
     confirmed = unverified_hosts.confirm(ctx.cluster, presented)
     return {name for name in confirmed if not is_contradicted(name)}
 
@@ -179,27 +181,32 @@ def _build_pillar_entry(node: NodeSpec) -> dict[str, Any]:
     }
 
 
-def _scan_host(
-    ctx: CommandContext, node: NodeSpec, pillar_entry: Mapping[str, Any], timeout: float
-) -> ScannedHostData:
-    """Fetch the SSH host keys of one node's host. Raise UnreachableError if it presents none."""
+def _scan_host(ctx: CommandContext, timeout: float, node: NodeSpec) -> client.Scan:
+    """Raise UnreachableError if the host presents no key."""
     target = unverified_hosts.build_scan_target(node, roster.read_ssh_options(ctx.opts))
     scan = ctx.cluster.ssh().scan_keys(target, timeout)
-    keys = scan.keys
-    if not keys:
+    if not scan.keys:
         raise _build_scan_error(target, scan)
+    return replace(scan, host=target.host)
+
+
+def _describe_host(
+    node: NodeSpec, pillar_entry: Mapping[str, Any] | None, scan: client.Scan, is_verified: bool
+) -> ScannedHostData:
+    keys = scan.keys
     declared: Literal["same", "other"] | None = None
     if node.ssh.host_key:
         declared = "same" if any(key.line == node.ssh.host_key for key in keys) else "other"
+    entry = pillar_entry or _build_pillar_entry(node)
     return {
-        "host": target.host,
+        "host": scan.host,
         "port": scan.port,
         "declared": declared,
-        "verified": False,
+        "verified": is_verified,
         "keys": [
             {"type": key.kind, "key": key.line, "fingerprint": key.fingerprint} for key in keys
         ],
-        "line": _format_pillar_entry(node.name, pillar_entry, keys[0].line),
+        "line": _format_pillar_entry(node.name, entry, keys[0].line),
     }
 
 

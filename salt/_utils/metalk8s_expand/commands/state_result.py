@@ -1,4 +1,7 @@
-"""Convert the result of an expansion to the return value of a Salt state."""
+"""Convert the result of an expansion to the return value of a Salt state.
+
+A state calls the runner through Salt, so it only has the JSON form of that result.
+"""
 
 from __future__ import annotations
 

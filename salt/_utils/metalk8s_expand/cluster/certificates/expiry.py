@@ -265,7 +265,6 @@ def find_warnings(
 def find_missing_certificates(
     certificates_by_node: CertificatesByNode, saltenvs: SaltenvsByNode
 ) -> list[Problem]:
-    """Return a message for each node that did not report its kubelet's client certificate."""
     return [
         Problem("certificates-unknown", reason, node, f"some certificates of {node} are unknown: ")
         for node, certificates in _select_responses(certificates_by_node)

@@ -45,7 +45,7 @@ VERIFIED = "Put each line below in the pillar, replacing the node's entry if it 
 
 def render_preflight(result: PreflightResult) -> list[Block]:
     findings = result.findings
-    blocks = [_render_summary(result), *render_unreachable(result.unreachable)]
+    blocks = [_render_summary(result), *_render_unreachable(result.unreachable)]
     entries = _render_findings(findings, Severity.ERROR)
     entries += _render_findings(findings, Severity.WARNING)
     if entries:
@@ -103,8 +103,7 @@ def format_unknown_checks(findings: Iterable[Finding]) -> list[Problem]:
     return lines
 
 
-def render_unreachable(errors: Mapping[str, ExpandError]) -> list[Block]:
-    """Render the errors of unreachable hosts, grouping hosts with the same cause."""
+def _render_unreachable(errors: Mapping[str, ExpandError]) -> list[Block]:
     if not errors:
         return []
 
@@ -155,7 +154,7 @@ def render_ssh(
     title = Segment(f"SSH to {format_count(len(reached) + len(unreachable), 'host')}: ", "title")
     usable = Segment(f"{len(reached)} ok", "good" if reached else "")
     failed = Segment(f"{len(unreachable)} failed", "bad" if unreachable else "")
-    blocks = [build_text_block(title, usable, ", ", failed), *render_unreachable(unreachable)]
+    blocks = [build_text_block(title, usable, ", ", failed), *_render_unreachable(unreachable)]
     if reached:
         rows = []
         for label, names in group_rows(reached, lambda name: (name, reached[name]["python"])):
@@ -200,5 +199,5 @@ def render_host_keys(
     if notes:
         sections.append(join_hints(group_messages(notes, hosts), "\n").text)
     if unreachable:
-        sections.append(render_text(render_unreachable(unreachable)))
+        sections.append(render_text(_render_unreachable(unreachable)))
     return "\n\n".join(sections)

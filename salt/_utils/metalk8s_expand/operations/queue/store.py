@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Callable, Collection, Mapping
+from typing import Any
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.operations.queue.rules import (
@@ -38,8 +39,7 @@ MEAN_RETRY_DELAY_S = 0.2
 
 def read_requests(kube: Kube) -> dict[str, Request]:
     """Return all queued requests, by node name and oldest first."""
-    config_map = kube.config_map(NAMESPACE, CONFIG_MAP_NAME) or {}
-    return _parse_entries(config_map.get("data"))
+    return _parse_config_map(kube.config_map(NAMESPACE, CONFIG_MAP_NAME))
 
 
 def change_requests(
@@ -53,7 +53,7 @@ def change_requests(
 
     def attempt() -> dict[str, Request]:
         config_map = kube.config_map(NAMESPACE, CONFIG_MAP_NAME)
-        before = _parse_entries((config_map or {}).get("data"))
+        before = _parse_config_map(config_map)
         after = dict(update(before))
         if after != before:
             log.debug("writing the queue: %d requests, previously %d", len(after), len(before))
@@ -104,8 +104,9 @@ def delete_requests(kube: Kube, names: Collection[str], clock: Clock) -> None:
         change_requests(kube, delete, clock)
 
 
-def _parse_entries(entries: Mapping[str, str] | None) -> dict[str, Request]:
-    requests = [parse_request(node, str(entry)) for node, entry in (entries or {}).items()]
+def _parse_config_map(config_map: Mapping[str, Any] | None) -> dict[str, Request]:
+    entries = (config_map or {}).get("data") or {}
+    requests = [parse_request(node, str(entry)) for node, entry in entries.items()]
     requests.sort(key=lambda request: (request.since, request.node))
     return {request.node: request for request in requests}
 

@@ -334,7 +334,6 @@ class _Checks:
         return problems, untested
 
     def describe_unchecked_nodes(self) -> list[Problem]:
-        """Return a message that names the nodes that were not checked, if there are any."""
         if self.names is not None:
             label = "the nodes that were not selected"
             unchecked = sorted({*self.settings.nodes, *self.observed} - set(self.names))
@@ -415,7 +414,6 @@ def _check_other_api_servers(overview: Overview, already_checked: Collection[str
 
 
 def _read_renewal_method(cluster: ClusterContext) -> expiry.Renewal:
-    """Determine how this cluster's certificates are renewed, so that hints can give the command."""
     sourced_version = cluster.version()
     if sourced_version is None:
         return expiry.Renewal(locate_document=locate_document)

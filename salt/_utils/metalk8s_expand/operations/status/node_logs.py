@@ -18,8 +18,6 @@ MAX_LINE_COUNT = 1_000_000
 
 
 class Transport(StrEnum):
-    """How the logs were fetched from the node."""
-
     SALT = "salt"
     SSH = "ssh"
 
@@ -86,10 +84,7 @@ def sanitize_logs(response: object, max_lines: int) -> list[LogPart] | None:
 
 
 def _parse_repeat_counts(value: object, max_lines: int, line_count: int) -> list[int]:
-    """Validate the numbers that a host sent to say how often each log line was repeated.
-
-    Return one count per line, or all ones if the counts do not match the lines.
-    """
+    """Return one count per line, or all ones if the host's counts do not match its lines."""
     counts = value[-max_lines:] if isinstance(value, list) else []
     if len(counts) != line_count:
         return [1] * line_count

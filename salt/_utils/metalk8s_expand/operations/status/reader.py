@@ -38,7 +38,6 @@ T = TypeVar("T")
 
 
 def read_overview(cluster: ClusterContext, nodes: Sequence[NodeObject], now: float) -> Overview:
-    """Read the state of etcd, the API servers, CoreDNS and the lock's Lease, concurrently."""
     kube = cluster.kube
     leases = cluster.leases()
     etcd_client = cluster.connect_etcd()

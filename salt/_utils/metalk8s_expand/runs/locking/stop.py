@@ -6,8 +6,7 @@ The request is an annotation on the Lease, so it can come from any host.
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
-from typing import Any, TypedDict, cast
+from typing import TypedDict
 
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import ConflictError, DeadlineError
@@ -34,8 +33,8 @@ class StopResult(TypedDict):
 
 def request_stop(
     leases: LeaseClient, requested_by: str, wait_s: float = 0.0, *, clock: Clock
-) -> dict[str, Any]:
-    """Ask the active run to stop, and wait up to ``wait_s`` seconds for it. Return a StopResult.
+) -> StopResult:
+    """Ask the active run to stop, and wait up to ``wait_s`` seconds for it.
 
     Raises DeadlineError if the run does not end in time.
     """
@@ -43,16 +42,13 @@ def request_stop(
     lease = _store_request(leases, requested_by)
     if lease is not None and wait_s:
         _wait_for_release(leases, lease, wait_s, clock)
-        result = StopResult(run=lease.run or None, holder=lease.description, ended=True)
-    elif lease is not None and is_alive(lease, clock.now()):
-        result = StopResult(run=lease.run or None, holder=lease.description, ended=False)
-    else:
-        result = StopResult(run=None, holder=None, ended=True)
-    return dict(result)
+        return StopResult(run=lease.run or None, holder=lease.description, ended=True)
+    if lease is not None and is_alive(lease, clock.now()):
+        return StopResult(run=lease.run or None, holder=lease.description, ended=False)
+    return StopResult(run=None, holder=None, ended=True)
 
 
-def render_stop(data: Mapping[str, Any]) -> str:
-    result = cast(StopResult, data)
+def render_stop(result: StopResult) -> str:
     if not result["run"]:
         return "No run is active."
     if result["ended"]:
