@@ -38,7 +38,7 @@ from metalk8s_expand.operations.status.reader import (
     read_proxies,
 )
 from metalk8s_expand.operations.status.render import render_status
-from metalk8s_expand.operations.status.results import NodeState, NodeStatus, Status
+from metalk8s_expand.operations.status.results import JudgedNode, NodeState, Status
 from metalk8s_expand.platform.console.salt_output import adapt_text
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.kubernetes.client import find_kubeconfig
@@ -236,17 +236,17 @@ def _find_nodes_in_progress(current_run: CurrentRunData | None) -> set[str]:
 
 def _judge_node(
     node: NodeSpec | None, node_obj: NodeObject | None, in_progress: bool, advice: Text | None
-) -> NodeStatus:
+) -> JudgedNode:
     """``node`` is None for a Node that is not declared."""
     node_roles = node.roles if node else roles.parse_roles(get_labels(node_obj or {}))
     if node_obj is not None and termination.is_terminating(node_obj):
         problem = termination.explain(node_obj, None if advice else node)
-        return NodeStatus(NodeState.TERMINATING, node_roles, [problem])
+        return JudgedNode(NodeState.TERMINATING, node_roles, [problem])
     if node and in_progress:
         # It is too early to report problems of a node that is still being deployed.
-        return NodeStatus(NodeState.IN_PROGRESS, node_roles, [])
+        return JudgedNode(NodeState.IN_PROGRESS, node_roles, [])
     if node_obj is None:
-        return NodeStatus(NodeState.NOT_REGISTERED, node_roles, [])
+        return JudgedNode(NodeState.NOT_REGISTERED, node_roles, [])
     problems = (
         health.find_node_problems(node, node_obj) if node else health.find_ready_problems(node_obj)
     )
@@ -257,7 +257,7 @@ def _judge_node(
         state = NodeState.NOT_READY
     else:
         state = NodeState.CORDONED if cordon_problems else NodeState.READY
-    return NodeStatus(state, node_roles, problems + cordon_problems)
+    return JudgedNode(state, node_roles, problems + cordon_problems)
 
 
 def stop(ctx: CommandContext, wait_s: float = 0) -> Result:

@@ -34,7 +34,7 @@ class NodeState(StrEnum):
     TERMINATING = termination.STATE
 
 
-class NodeStatus(NamedTuple):
+class JudgedNode(NamedTuple):
     state: NodeState
     roles: Sequence[str]
     problems: list[Problem]
@@ -53,7 +53,7 @@ class Status:
     overview: Overview
     declared: Mapping[str, NodeSpec]
     # The declared nodes, and then the other Nodes, such as the bootstrap node.
-    nodes: Mapping[str, NodeStatus]
+    nodes: Mapping[str, JudgedNode]
     # What each host was prepared for, even partly or without being declared.
     preparations: Mapping[str, Preparation]
     # Empty if they were not requested.
