@@ -298,8 +298,9 @@ def forgets_a_closed_request(cluster, outcome):
     is_recorded = outcome.is_run and outcome.report and outcome.function != "prepare"
     if is_recorded and outcome.exit_code == 0 and not outcome.fault and cluster.is_api_up:
         journal = read_journal(cluster.kube)
-        kept = journal.removals.keys() - intentions.possibly_leaving
-        marked = {*journal.departed, *filter(journal.is_dismantled, journal.unfinished)}
+        kept = journal.collect(lambda node: node.removal).keys() - intentions.possibly_leaving
+        departed = journal.collect(lambda node: node.departure)
+        marked = {*departed, *filter(journal.is_dismantled, journal.nodes)}
         kept |= marked - intentions.possibly_removed
         yield from (f"the journal still has a removal of {name}" for name in sorted(kept))
 

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_us
 from metalk8s_expand.runs.journal.reader import read_journal
+from metalk8s_expand.runs.journal.record import NO_FACTS
 from tests.simulation import advice, faults, situations, world
 from tests.simulation.cluster import METALK8S, parse_command
 from tests.simulation.events import Event, select_destructive
@@ -188,11 +189,17 @@ def _find_omissions(cluster, outcome, health):
 def _summarize(cluster, outcome):
     """Return what the next command could see, without times and IDs."""
     journal = read_journal(cluster.kube)
-    steps = {name: (step.step, bool(step.job)) for name, step in journal.nodes.items()}
-    unfinished = {name: job.isdigit() for name, job in journal.unfinished.items()}
-    journal = replace(
-        journal, nodes=steps, unfinished=unfinished, failed={}, lines=(), line_count=0, ended=None
-    )
+    nodes = {
+        name: replace(
+            node,
+            step=node.step and (node.step.step, bool(node.step.job)),
+            unfinished=None if node.unfinished is None else node.unfinished.isdigit(),
+            failure=None,
+        )
+        for name, node in journal.nodes.items()
+        if replace(node, failure=None) != NO_FACTS
+    }
+    journal = replace(journal, nodes=nodes, lines=(), line_count=0, ended=None)
     objects = {
         collection: list(names) for collection, names in cluster.kube.objects.items() if names
     }

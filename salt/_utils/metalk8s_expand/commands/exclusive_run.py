@@ -169,7 +169,7 @@ def _wait_for_earlier_jobs(run: RunContext, scope: RunScope) -> dict[str, str]:
 
     Afterward, the unfinished steps of the nodes that are now idle are deleted from the journal.
     """
-    unfinished_steps = run.journal.record.nodes
+    unfinished_steps = run.journal.record.steps
     nodes = scope.nodes
     if scope.changes_members:
         etcd_nodes = orphaned_jobs.select_etcd_nodes(

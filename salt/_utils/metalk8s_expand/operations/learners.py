@@ -94,7 +94,7 @@ def clean_up(operation: Operation, peer_urls: Mapping[str, str]) -> list[str]:
             learner = Learner(run, name, peer_url)
             if not is_declared(operation.settings, name, peer_url):
                 outcome = learner.remove("it is no longer declared")
-            elif name not in run.journal.record.learners:
+            elif run.journal.record.get(name).learner is None:
                 # A deployment that adds its own learner reconfigures it before the promotion.
                 outcome = learner.remove("only its own deployment may promote it")
             else:

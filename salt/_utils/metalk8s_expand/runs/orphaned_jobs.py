@@ -125,7 +125,7 @@ def wait_for_jobs(
 def _poll_jobs(
     run: RunContext, timeout: float, selected_nodes: Collection[str], skip_busy_nodes: bool
 ) -> Task[dict[str, str]]:
-    steps = run.journal.record.nodes
+    steps = run.journal.record.steps
     deadline = run.clock.monotonic() + timeout
     nodes_by_job = {step.job: node for node, step in steps.items() if step.job}
     nodes = set(steps).intersection(selected_nodes)
@@ -201,7 +201,7 @@ def kill_jobs(run: RunContext, node: str) -> Problem:
     that survives is terminated along with its minion when the removal uninstalls the host's
     software. Return a note for the report.
     """
-    step = run.journal.record.nodes.get(node)
+    step = run.journal.record.get(node).step
     run.lock.check()
     run.progress(node, "resume", f"stopping the jobs of an interrupted run: {run.busy[node]}")
     if step and step.job:

@@ -82,7 +82,8 @@ Removals = Mapping[str, UnfinishedRemoval]
 def observe_removal(
     record: JournalRecord, name: str, node_obj: NodeObject | None, declared: Collection[str]
 ) -> UnfinishedRemoval:
-    intent = record.removals[name]
+    intent = record.get(name).removal
+    assert intent is not None
     return UnfinishedRemoval(name, intent, node_obj, name in declared, record.is_dismantled(name))
 
 
@@ -92,7 +93,9 @@ def select_open(
     if record is None:
         return {}
     removals = (
-        observe_removal(record, name, node_objects.get(name), declared) for name in record.removals
+        observe_removal(record, name, node_objects.get(name), declared)
+        for name, node in record.nodes.items()
+        if node.removal
     )
     return {each.name: each for each in removals if _is_open(each, declared)}
 
@@ -104,8 +107,8 @@ def find_left_out(
 ) -> dict[str, Problem]:
     """Return why a command must leave some declared nodes alone, unless it names them exactly."""
     reasons = {}
-    for name, host in record.departed.items() if record else ():
-        if name in declared and _is_same_host(host, declared[name]):
+    for name, node in record.nodes.items() if record else ():
+        if node.departure and name in declared and _is_same_host(node.departure, declared[name]):
             message = Hint(
                 "it was removed, so it is left out; delete it from the declaration, or to add it"
                 " after all: ",

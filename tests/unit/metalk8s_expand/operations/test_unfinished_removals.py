@@ -203,7 +203,7 @@ def test_another_host_may_take_the_name(cluster, change, command):
     assert cluster.run(command)["retcode"] == 0
 
     assert cluster.deployments_of("w-1")
-    assert read_journal(cluster.kube).departed == {}
+    assert read_journal(cluster.kube).collect(lambda node: node.departure) == {}
 
 
 def test_only_the_records_of_undeclared_nodes_expire(cluster):
@@ -214,7 +214,7 @@ def test_only_the_records_of_undeclared_nodes_expire(cluster):
             del cluster.pillar["nodes"][name]
             cluster.remove(name)
 
-    assert set(read_journal(cluster.kube).departed) == {"w-1", "w-2"}
+    assert set(read_journal(cluster.kube).collect(lambda node: node.departure)) == {"w-1", "w-2"}
 
 
 def test_request_does_not_change_a_deployed_node(cluster):

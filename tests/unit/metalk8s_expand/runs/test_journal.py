@@ -33,10 +33,10 @@ def test_started_step_is_stored_at_once(kube: FakeKube) -> None:
     run.step_started("w-1", "deploy")
     run.job_started("w-1", "42")
     record = read(kube)
-    assert (record.jobs, record.created, record.ended) == ({"42"}, ("w-1",), None)
+    assert (record.jobs, record.get("w-1").is_created, record.ended) == ({"42"}, True, None)
     run.node_finished("w-1")
     run.close("ended")
-    assert (read(kube).nodes, read(kube).outcome) == ({}, "ended")
+    assert (read(kube).steps, read(kube).outcome) == ({}, "ended")
 
 
 def test_next_run_reads_steps_of_dead_run(kube: FakeKube) -> None:
@@ -48,14 +48,14 @@ def test_next_run_reads_steps_of_dead_run(kube: FakeKube) -> None:
     assert read(kube).run == "r2"
     assert next_run.record.jobs == {"42"}
     next_run.reset()
-    assert read(kube).nodes == {}
+    assert read(kube).steps == {}
 
 
 def test_write_waits_for_restarting_api_server(kube: FakeKube) -> None:
     run = writer(kube)
     kube.down_until = kube.clock.time + 10
     run.step_started("w-1", "deploy")
-    assert set(read(kube).nodes) == {"w-1"}
+    assert set(read(kube).steps) == {"w-1"}
 
 
 def test_step_is_refused_without_journal_write(kube: FakeKube) -> None:
@@ -71,9 +71,9 @@ def test_end_of_step_is_stored_with_next_start(kube: FakeKube) -> None:
     run.step_started("w-1", "deploy")
     kube.down_until = kube.clock.time + 30
     run.node_finished("w-1")
-    assert set(read_later(kube).nodes) == {"w-1"}
+    assert set(read_later(kube).steps) == {"w-1"}
     run.step_started("w-2", "deploy")
-    assert set(read(kube).nodes) == {"w-2"}
+    assert set(read(kube).steps) == {"w-2"}
 
 
 def read_later(kube: FakeKube) -> Any:
@@ -86,7 +86,7 @@ def test_write_succeeds_after_lost_response(kube: FakeKube) -> None:
     kube.after = down(1)
     run.step_started("w-1", "register")
     run.step_started("w-1", "deploy")
-    assert read(kube).nodes["w-1"].step == "deploy"
+    assert read(kube).steps["w-1"].step == "deploy"
 
 
 def test_older_run_that_resumes_writes_nothing(kube: FakeKube) -> None:
@@ -104,7 +104,7 @@ def test_deleted_journal_is_created_again(kube: FakeKube) -> None:
     run.save()
     del kube.objects[STORED][journal_record.NAME]
     run.step_started("w-1", "deploy")
-    assert set(read(kube).nodes) == {"w-1"}
+    assert set(read(kube).steps) == {"w-1"}
 
 
 def test_damaged_journal_is_replaced(kube: FakeKube) -> None:
@@ -125,9 +125,11 @@ def test_batching_still_writes_jobs_and_new_nodes_at_once(kube: FakeKube) -> Non
             run.node_created(node)
             run.step_started(node, "deploy")
             run.job_started(node, f"4{number}")
-            assert (node in read(kube).created, read(kube).nodes[node].job) == (True, f"4{number}")
-            run.forget_created_node(node)
-            run.clear_unfinished(node)
+            assert (read(kube).get(node).is_created, read(kube).steps[node].job) == (
+                True,
+                f"4{number}",
+            )
+            run.update(node, is_created=False, unfinished=None)
             for step in ("verify", "uncordon"):
                 run.step_started(node, step)
             run.node_finished(node)
@@ -136,11 +138,11 @@ def test_batching_still_writes_jobs_and_new_nodes_at_once(kube: FakeKube) -> Non
         assert read(kube).finished == 9
         kube.clock.sleep(journal.UPDATE_INTERVAL_S)
         run.flush_if_due()
-        assert (read(kube).finished, read(kube).created, read(kube).unfinished) == (10, (), {})
+        assert (read(kube).finished, read(kube).nodes) == (10, {})
         run.flush_if_due()
         run.step_started("w-1", "verify")
     assert len(kube.writes) == 1 + 2 * 10 + 2
-    assert set(read(kube).nodes) == {"w-1"}
+    assert set(read(kube).steps) == {"w-1"}
 
 
 def test_batched_write_does_not_wait_for_api_server(kube: FakeKube) -> None:
@@ -154,7 +156,7 @@ def test_batched_write_does_not_wait_for_api_server(kube: FakeKube) -> None:
         assert kube.clock.time < kube.down_until
         kube.clock.sleep(5)
         run.flush_if_due()
-        assert set(read(kube).nodes) == {"w-1"}
+        assert set(read(kube).steps) == {"w-1"}
 
 
 def test_write_that_timed_out_is_not_repeated_at_once(kube: FakeKube) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 
 import pytest
 from hypothesis import given
@@ -34,6 +35,28 @@ def test_journal_survives_serialization() -> None:
     journal = start_journal()
     journal.close("failed")
     assert journal_record.parse(journal_record.serialize(journal.record)) == journal.record
+
+
+def test_every_fact_about_a_node_is_stored() -> None:
+    node = journal_record.NodeRecord(
+        step=StepInProgress("deploy", 1.0, "42"),
+        failure="broken",
+        is_created=True,
+        is_joining=True,
+        unfinished="",
+        learner="https://192.0.2.1:2380",
+        host_learner="https://192.0.2.2:2380",
+        deferred=("coredns",),
+        role_addition=journal_record.RoleAddition("uid", ("infra",)),
+        redeployment=journal_record.Redeployment("request", 1.0, "group"),
+        removal=journal_record.RemovalIntent("w-2"),
+        unwiped="192.0.2.1",
+        departure=journal_record.DepartedHost(("192.0.2.1",)),
+    )
+    record = replace(EMPTY, nodes={"w-1": node})
+
+    assert all(getattr(node, name) != each for name, each in vars(journal_record.NO_FACTS).items())
+    assert journal_record.parse(journal_record.serialize(record)) == record
 
 
 @given(st.text() | st.dictionaries(st.text(), st.integers()).map(str))
@@ -69,7 +92,7 @@ def test_record_with_arbitrary_value_is_rejected_or_usable(data: st.DataObject) 
     if record is None:
         return
     assert journal_record.parse(journal_record.serialize(record)) == record
-    assert set(record.current_steps) <= set(record.nodes)
+    assert set(record.current_steps) <= set(record.steps)
     assert all(isinstance(job, str) for job in record.jobs)
     assert len(record.get_lines_after(0)) <= len(record.lines)
 
@@ -92,14 +115,14 @@ def test_incomplete_record_is_rejected(text: str) -> None:
 def test_next_run_keeps_steps_and_nodes_of_previous_run() -> None:
     new = JournalRecord("20260101000100", "expand", "cp-1", 8, 160.0)
     record = journal_record.build_next_record(FULL, new)
-    assert (record.created, record.jobs, set(record.nodes)) == (("w-1",), {"42"}, {"w-1"})
+    assert (record.get("w-1").is_created, record.jobs, set(record.nodes)) == (True, {"42"}, {"w-1"})
     assert (record.run, record.epoch, record.finished, record.lines) == ("20260101000100", 8, 0, ())
 
 
 def test_reset_keeps_the_created_nodes() -> None:
     journal = start_journal()
     journal.reset()
-    assert (journal.record.nodes, journal.record.created) == ({}, ("w-1",))
+    assert (journal.record.steps, journal.record.get("w-1").is_created) == ({}, True)
 
 
 def test_unfinished_deployment_outlives_the_runs_after_it() -> None:
@@ -111,11 +134,12 @@ def test_unfinished_deployment_outlives_the_runs_after_it() -> None:
             journal.step_started(name, step)
             journal.job_started(name, f"{step[0]}{number}")
     journal.node_finished("w-1", "the drain failed")
-    journal.clear_unfinished("w-2")
+    journal.update("w-2", unfinished=None)
     journal.close("failed")
     writer(kube, epoch=8).reset()
 
-    assert writer(kube, epoch=9).record.unfinished == {"w-1": "d0", "w-3": "d2"}
+    record = writer(kube, epoch=9).record
+    assert record.collect(lambda node: node.unfinished) == {"w-1": "d0", "w-3": "d2"}
 
 
 def test_record_of_older_release_names_its_failures_and_its_deployments() -> None:
@@ -125,7 +149,7 @@ def test_record_of_older_release_names_its_failures_and_its_deployments() -> Non
     del stored["unfinished"]
     record = journal_record.parse(json.dumps(stored))
     assert record is not None
-    assert record.unfinished == {"w-1": "42", "w-2": ""}
+    assert record.collect(lambda node: node.unfinished) == {"w-1": "42", "w-2": ""}
 
 
 def test_lines_are_stored_as_text_for_older_releases() -> None:
@@ -161,7 +185,7 @@ def test_finished_node_is_counted_and_failed_node_is_named() -> None:
     journal = start_journal()
     journal.node_finished("w-1")
     record = journal.record
-    assert (record.finished, dict(record.failed), dict(record.nodes)) == (
+    assert (record.finished, record.collect(lambda node: node.failure), record.steps) == (
         1,
         {"w-2": "broken"},
         {},
@@ -171,7 +195,7 @@ def test_finished_node_is_counted_and_failed_node_is_named() -> None:
 def test_next_step_drops_job_of_previous_step() -> None:
     journal = start_journal()
     journal.step_started("w-1", "verify")
-    assert journal.record.nodes == {"w-1": StepInProgress("verify", journal.record.started)}
+    assert journal.record.steps == {"w-1": StepInProgress("verify", journal.record.started)}
 
 
 def test_newest_lines_are_kept_and_all_lines_are_counted() -> None:
@@ -201,4 +225,4 @@ def test_record_of_any_run_fits_in_config_map() -> None:
     assert len(stored) < 1_000_000
     record = journal_record.parse(stored)
     assert record is not None
-    assert len(record.failed) == 3_000
+    assert len(record.collect(lambda node: node.failure)) == 3_000

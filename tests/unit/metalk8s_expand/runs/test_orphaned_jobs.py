@@ -13,7 +13,7 @@ import pytest
 from metalk8s_expand.platform.errors import LockedError, StoppedError
 from metalk8s_expand.platform.salt.running_jobs import RunnerProcess
 from metalk8s_expand.runs import orphaned_jobs
-from metalk8s_expand.runs.journal.record import JournalRecord, StepInProgress
+from metalk8s_expand.runs.journal.record import JournalRecord, NodeRecord, StepInProgress
 from metalk8s_expand.runs.locking.lock import acquire
 from tests.fakes.clock import FakeClock
 from tests.fakes.leases import FakeLeases, outlast_lease, who
@@ -21,7 +21,7 @@ from tests.fakes.minions import FakeMinions
 
 BEFORE = JournalRecord("r1", "expand", "boot", 7, 1.0)
 DEPLOYING = replace(
-    BEFORE, nodes={"w-1": StepInProgress("deploy", 1.0, "42")}, unfinished={"w-1": "42"}
+    BEFORE, nodes={"w-1": NodeRecord(StepInProgress("deploy", 1.0, "42"), unfinished="42")}
 )
 BY_TITLE = RunnerProcess(
     ("metalk8s_expand.expand", "ProcessFunc(x,", "fun=state.orchestrate", "jid=42)"), 100
@@ -123,7 +123,7 @@ def test_state_job_of_minion_is_reported_with_who_started_it(
 ) -> None:
     busy = {"w-1": [{"jid": "44", "fun": "state.sls", **more}, BUSY["w-1"][1]]}
     site.responses = iter([busy, busy])
-    site.wait(replace(BEFORE, nodes={"w-1": StepInProgress("deploy", 1.0)}))
+    site.wait(replace(BEFORE, nodes={"w-1": NodeRecord(StepInProgress("deploy", 1.0))}))
     [message] = site.messages
     assert "job 44 (state.sls) on w-1" in message
     assert starter in message
@@ -133,14 +133,14 @@ def test_state_job_of_minion_is_reported_with_who_started_it(
 @pytest.mark.parametrize("odd", ["an exception", 7, None, {"a": 1}, ["text", 7, None, {"fun": 1}]])
 def test_minion_with_invalid_response_is_idle(site: Site, odd: Any) -> None:
     site.responses = iter([{"w-1": odd}])
-    site.wait(replace(BEFORE, nodes={"w-1": StepInProgress("deploy", 1.0)}))
+    site.wait(replace(BEFORE, nodes={"w-1": NodeRecord(StepInProgress("deploy", 1.0))}))
     assert site.messages == []
 
 
 def test_minion_that_connects_again_is_not_idle(site: Site) -> None:
     """The master was killed too: the minion still applies states when it is not connected yet."""
     site.responses = iter([{}, {}, BUSY, BUSY])
-    site.wait(replace(BEFORE, nodes={"w-1": StepInProgress("prepare", 1.0)}))
+    site.wait(replace(BEFORE, nodes={"w-1": NodeRecord(StepInProgress("prepare", 1.0))}))
     assert len(site.messages) == 2
     assert "w-1, whose minion does not respond" in site.messages[0]
     assert "job 44 (state.sls) on w-1" in site.messages[1]
@@ -149,14 +149,14 @@ def test_minion_that_connects_again_is_not_idle(site: Site) -> None:
 def test_minion_that_never_responds_is_idle(site: Site) -> None:
     site.responses = iter([{}] * 500)
     started = site.clock.time
-    site.wait(replace(BEFORE, nodes={"w-1": StepInProgress("prepare", 1.0)}), 600.0)
+    site.wait(replace(BEFORE, nodes={"w-1": NodeRecord(StepInProgress("prepare", 1.0))}), 600.0)
     assert site.clock.time - started == pytest.approx(orphaned_jobs.RECONNECT_TIMEOUT_S, abs=5.0)
 
 
 def test_host_without_accepted_key_is_idle(site: Site) -> None:
     site.responses = iter([{}] * 500)
     site.without_key = {"w-1"}
-    site.wait(replace(BEFORE, nodes={"w-1": StepInProgress("prepare", 1.0)}))
+    site.wait(replace(BEFORE, nodes={"w-1": NodeRecord(StepInProgress("prepare", 1.0))}))
     assert site.messages == []
 
 
@@ -172,7 +172,9 @@ def test_wait_is_bounded(site: Site) -> None:
 def test_node_whose_job_never_finishes_can_be_skipped(site: Site) -> None:
     site.runners = iter([[BY_FILE]] * 5)
     site.responses = iter([BUSY] * 500)
-    record = replace(DEPLOYING, nodes={**DEPLOYING.nodes, "w-2": StepInProgress("deploy", 1.0)})
+    record = replace(
+        DEPLOYING, nodes={**DEPLOYING.nodes, "w-2": NodeRecord(StepInProgress("deploy", 1.0))}
+    )
     busy = site.wait(record, 60.0, ["w-1", "w-2", "w-3"], skip_busy_nodes=True)
     assert busy == {"w-1": "job 44 (state.sls) on w-1"}
     assert site.clock.time < 1000 + 70

@@ -126,7 +126,7 @@ def _collect_learners(expansion: Expansion) -> dict[str, str]:
 
 def _is_deploying(expansion: Expansion, name: str) -> bool:
     # Instead of a job ID, the journal may have an empty string or the marker of a removal.
-    job = expansion.run.journal.record.unfinished.get(name)
+    job = expansion.run.journal.record.get(name).unfinished
     return bool(job and expansion.orchestrations.is_running(job))
 
 
@@ -137,7 +137,7 @@ def do_deferred_work(expansion: Expansion, plan: Plan) -> None:
     infra nodes. It includes the work that earlier runs left unfinished.
     """
     run = expansion.run
-    if not run.journal.record.deferred:
+    if not any(node.deferred for node in run.journal.record.nodes.values()):
         return
     run.ensure_not_stopped()
     nodes_by_kind = find_deferred_work(run.cluster.kube.node, run.journal.record)
@@ -160,7 +160,8 @@ def do_deferred_work(expansion: Expansion, plan: Plan) -> None:
 def _unlist_masters(expansion: Expansion) -> None:
     """Take the nodes whose master role was taken back out of the add-ons' lists."""
     run = expansion.run
-    names = [name for name, kinds in run.journal.record.deferred.items() if UNLIST_MASTER in kinds]
+    recorded = run.journal.record.nodes
+    names = [name for name, node in recorded.items() if UNLIST_MASTER in node.deferred]
     if not names:
         return
     problem_count = len(expansion.problems)
@@ -184,7 +185,8 @@ def collect_follow_up(expansion: Expansion, plan: Plan) -> list[FollowUpData]:
             for role in new_roles[node.name]:
                 nodes_by_role.setdefault(role, []).append(node)
         tasks += installer.find_follow_up(cluster, nodes_by_role)
-    expansion.run.journal.forget_joining(new_roles)
+    for name in new_roles:
+        expansion.run.journal.update(name, is_joining=False)
     return tasks
 
 

@@ -192,7 +192,7 @@ def find_deferred_work(
     nodes_by_kind: dict[str, list[str]] = {}
     if record.learners:
         nodes_by_kind[CLEAN_UP_LEARNER] = list(record.learners)
-    for name, kinds in record.deferred.items():
+    for name, kinds in record.collect(lambda node: node.deferred or None).items():
         if name in finishing or UNLIST_MASTER in kinds or _is_in_service(read_node(name)):
             for kind in kinds:
                 nodes_by_kind.setdefault(kind, []).append(name)
@@ -228,7 +228,7 @@ class DeferredWorkRunner:
         Even if none is due, rejected Pods fail the node. The Pod test would be rejected too, which
         is inconclusive.
         """
-        kinds = self.run.journal.record.deferred.get(name, ())
+        kinds = self.run.journal.record.get(name).deferred
         if VERIFY_DAEMON_SETS in kinds:
             yield from self._verify_daemon_sets(name)
         elif RECHECK_DAEMON_SETS in kinds:
@@ -256,8 +256,8 @@ class DeferredWorkRunner:
             except DeployError:
                 # Another restart by the next run would only disrupt the cluster again.
                 journal = self.run.journal
-                kinds = {*journal.record.deferred.get(name, ()), RECHECK_DAEMON_SETS}
-                journal.work_deferred(name, sorted(kinds))
+                kinds = {*journal.record.get(name).deferred, RECHECK_DAEMON_SETS}
+                journal.update(name, deferred=tuple(sorted(kinds)))
                 journal.clear_deferred_work(VERIFY_DAEMON_SETS, [name])
                 raise
         self.run.journal.clear_deferred_work(VERIFY_DAEMON_SETS, [name])
@@ -282,7 +282,7 @@ class DeferredWorkRunner:
     def forget_deleted_nodes(self) -> None:
         """Drop the deferred work of deleted Nodes from the journal."""
         journal = self.run.journal
-        for name, kinds in journal.record.deferred.items():
+        for name, kinds in journal.record.collect(lambda node: node.deferred or None).items():
             if self.run.cluster.kube.node(name) is None:
                 for kind in kinds:
                     journal.clear_deferred_work(kind, [name])

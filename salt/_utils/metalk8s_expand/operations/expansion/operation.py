@@ -89,16 +89,18 @@ class Expansion(Operation):
         The journal may list Nodes that an interrupted run created and no kubelet has reported on.
         They count as created by this run, so that it can delete them if their deployment fails.
         """
+        recorded = run.journal.record.nodes
         expansion = cls(
             replace(run, ensure_alone=running_operations.watch(run)),
             settings,
             orchestrations=run.cluster.orchestrations(declared=len(settings.nodes)),
             heartbeats=watch_heartbeats(run.cluster.kube),
-            resumed=frozenset(run.journal.record.joining),
+            resumed=frozenset(name for name, node in recorded.items() if node.is_joining),
             options=options,
         )
-        for name in run.journal.record.created:
-            expansion.nodes[name].is_created = True
+        for name, node in recorded.items():
+            if node.is_created:
+                expansion.nodes[name].is_created = True
         return expansion
 
     @cached_property

@@ -65,16 +65,17 @@ def get_unverified_addition(run: RunContext, node_obj: NodeObject) -> RoleAdditi
 
 def mark_verified(run: RunContext, name: str) -> None:
     """Record that the node serves its new roles, so that no later failure takes them back."""
-    addition = run.journal.record.role_additions[name]
+    addition = run.journal.record.get(name).role_addition
+    assert addition is not None
     run.journal.record_role_addition(name, replace(addition, is_verified=True))
 
 
 def forget_verified(run: RunContext, plan: Plan) -> None:
     """Drop the verified additions of the plan's nodes, whose command has now succeeded."""
-    names = plan.deploying.union(plan.verified_roles)
-    for name, addition in run.journal.record.role_additions.items():
-        if addition.is_verified and name in names:
-            run.journal.forget_role_addition(name)
+    for name in plan.deploying.union(plan.verified_roles):
+        addition = run.journal.record.get(name).role_addition
+        if addition and addition.is_verified:
+            run.journal.update(name, role_addition=None)
 
 
 # Take back the roles of an unfinished addition that the node does not serve.
@@ -164,9 +165,9 @@ def withdraw_roles(
     yield from retry(
         wait, partial(_restore_node, expansion, node, node_obj, withdrawn, remaining), run.clock
     )
-    was_due = UNLIST_MASTER in run.journal.record.deferred.get(node.name, ())
+    was_due = UNLIST_MASTER in run.journal.record.get(node.name).deferred
     is_due = was_due or roles.MASTER in withdrawn
-    run.journal.work_deferred(node.name, [UNLIST_MASTER] if is_due else [])
+    run.journal.update(node.name, deferred=(UNLIST_MASTER,) if is_due else ())
     if withdrawn:
         notes.append(f"its labels and taints for {', '.join(withdrawn)} were taken back")
     if served:
@@ -235,9 +236,9 @@ def _record_remaining(run: RunContext, name: str, remaining: RoleAddition) -> No
     if remaining.roles:
         run.journal.record_role_addition(name, remaining)
         return
-    run.journal.forget_role_addition(name)
+    run.journal.update(name, role_addition=None)
     if not remaining.needed_repair:
-        run.journal.clear_unfinished(name)
+        run.journal.update(name, unfinished=None)
 
 
 class RolePlanner:

@@ -194,7 +194,7 @@ def roll_back(expansion: Expansion, node: NodeSpec, keeps_node: bool = False) ->
     except ExpandError as error:
         notes.append(f"the rollback could not be completed: {error.message}")
     if not keeps_node:
-        run.journal.forget_created_node(node.name)
+        run.journal.update(node.name, is_created=False)
 
 
 def remove_unstarted_member(run: RunContext, node: NodeSpec) -> Task[Text | None]:

@@ -443,7 +443,7 @@ def _finish_node(expansion: Expansion, node: NodeSpec, steps: Iterable[Step]) ->
         expansion.announce_success(node.name, f"ready{cordon}")
         # Keeping workers until the report would make each write of the journal grow with the batch.
         if not node.is_control_plane:
-            expansion.run.journal.forget_joining([node.name])
+            expansion.run.journal.update(node.name, is_joining=False)
         expansion.run.journal.node_finished(node.name)
 
 

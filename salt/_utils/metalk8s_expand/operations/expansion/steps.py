@@ -240,7 +240,7 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     if adjustments.etcd_join:
         yield from _set_up_etcd_member(expansion, node, adjustments.etcd_join)
     if node.is_etcd and node_plan.traits.manages_etcd_member:
-        journal.record_host_learner(node.name, etcd_members.format_peer_url(node.address))
+        journal.update(node.name, host_learner=etcd_members.format_peer_url(node.address))
     if node_plan.role_change.added:
         label_node(expansion, node)
     yield from cordons.hold_for_deployment(expansion, node.name)
@@ -257,7 +257,7 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     if learner := expansion.learners.get(node.name):
         # The deployment has normally waited for the promotion, so this returns immediately.
         yield from learner.wait_for_promotion()
-    elif node.name in journal.record.host_learners:
+    elif journal.record.get(node.name).host_learner:
         journal.forget_learner(node.name)
     _record_success(expansion, node)
 
@@ -276,18 +276,17 @@ def _record_start(expansion: Expansion, node: NodeSpec) -> None:
     """Record what a later run has to finish if this one is interrupted during the deployment."""
     journal = expansion.run.journal
     node_plan = expansion.plans[node.name]
-    journal.work_deferred(node.name, node_plan.adjustments.deferred_work)
+    # ``job_started`` stores these before the deployment starts.
+    journal.update(node.name, deferred=node_plan.adjustments.deferred_work)
     if node_plan.is_joining:
-        journal.record_joining(node.name)
+        journal.update(node.name, is_joining=True)
 
 
 def _record_success(expansion: Expansion, node: NodeSpec) -> None:
-    journal = expansion.run.journal
     if expansion.plans[node.name].traits.uses_salt_ssh:
         roster.delete_entry(expansion.run.cluster.opts, node.name)
     expansion.nodes[node.name].is_created = False
-    journal.forget_created_node(node.name)
-    journal.clear_unfinished(node.name)
+    expansion.run.journal.update(node.name, is_created=False, unfinished=None)
     with expansion.attempt(f"the update of the former hosts of {node.name}"):
         abandoned_hosts.forget_current(expansion.run.cluster, node.name)
     if expansion.nodes[node.name].has_stale_proxy:

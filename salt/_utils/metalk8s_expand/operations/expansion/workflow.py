@@ -160,7 +160,7 @@ def execute_expansion(planned: PlannedExpansion) -> OperationResult:
     for name in plan.unrecorded_successes:
         # This node's deployment succeeded after the run that started it had exited. Record that
         # now, because the master's job cache expires after a day.
-        run.journal.clear_unfinished(name)
+        run.journal.update(name, unfinished=None)
     changing = select_nodes_to_change(expansion, planned.usable)
     # MetalK8s's UI does not take our lock, and checking many hosts takes minutes.
     run.ensure_alone()

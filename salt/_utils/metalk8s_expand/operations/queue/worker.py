@@ -297,12 +297,11 @@ def find_skips(kube: Kube, settings: Settings, names: Sequence[str]) -> dict[str
     record = read_journal(kube)
     node_objects = {get_name(node_obj): node_obj for node_obj in kube.nodes()}
     left_out = find_left_out(record, node_objects, settings.nodes)
-    joining = set(record.joining if record else ())
     skips = {}
     for name in names:
         node_obj = node_objects.get(name, {})
         # Its kubelet reports long before a node's first deployment is over.
-        is_joining = name in joining and is_cordoned_by_deployment(node_obj)
+        is_joining = record and record.get(name).is_joining and is_cordoned_by_deployment(node_obj)
         if name in left_out:
             skips[name] = left_out[name]
         elif is_deployed(node_obj) and not is_joining:

@@ -293,9 +293,9 @@ def _finish(
         )
     if not plan.request.keeps_name:
         delete_requests(run.cluster.kube, [old], run.clock)
-        run.journal.close_intent(old)
+        run.journal.update(old, removal=None)
         # Until now, a killed run needed this record to tell the old name from a typo.
-        run.journal.clear_unfinished(old)
+        run.journal.update(old, unfinished=None)
         if old in settings.nodes:
             message = f"the pillar still declares {old}, which stays out; delete it there"
             result = result.with_notes(Problem("node-still-declared", message))

@@ -80,7 +80,7 @@ def read_journal(kube: Kube) -> JournalRecord | None:
 def read_removals(kube: Kube, declared: Collection[str]) -> Removals:
     """Return the unfinished removals by node name, including those of an active run."""
     record = read_journal(kube)
-    nodes = kube.nodes() if record and record.removals else []
+    nodes = kube.nodes() if record and record.collect(lambda node: node.removal) else []
     return select_open(record, {get_name(node_obj): node_obj for node_obj in nodes}, declared)
 
 
@@ -104,7 +104,7 @@ def describe_current_run(kube: Kube, leases: LeaseClient, now: float) -> Current
 
     current_steps = record.current_steps
     nodes: dict[str, CurrentStepData] = {}
-    for name, step in record.nodes.items():
+    for name, step in record.steps.items():
         nodes[name] = {
             "step": step.step,
             "seconds": round(now - step.since, 1),
@@ -119,7 +119,7 @@ def describe_current_run(kube: Kube, leases: LeaseClient, now: float) -> Current
         "alive": alive,
         "stop": lease.stop if alive and lease else "",
         "nodes": nodes,
-        "failed": dict(record.failed),
+        "failed": record.collect(lambda node: node.failure),
         "finished": record.finished,
     }
 

@@ -12,8 +12,10 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Collection, Mapping
+from collections import defaultdict
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, TypeVar
 
 from metalk8s_expand.platform.kubernetes.objects import (
@@ -42,7 +44,7 @@ MAX_FAILURE_LENGTH = 200
 MAX_BYTES = 900_000
 # Larger timestamps, in seconds since the epoch, are rejected as corrupt.
 MAX_TIMESTAMP = 1e12
-# Replaces the job ID in ``JournalRecord.unfinished`` once a removal starts to dismantle the node.
+# Replaces the job ID in ``NodeRecord.unfinished`` once a removal starts to dismantle the node.
 REMOVAL_STARTED = "removal"
 # How many removed nodes are remembered besides the declared ones. A restored backup of the
 # declaration may list them again.
@@ -124,11 +126,47 @@ class DepartedHost:
 
 
 @dataclass(frozen=True)
-class JournalRecord:
-    """The content of the journal: the progress of one run, and what earlier runs left unfinished.
+class NodeRecord:
+    """The facts about a node that the cluster does not show. Later runs inherit most of them."""
 
-    ``JournalWriter`` makes all changes.
-    """
+    # Its current step. After the run, one that may still be running.
+    step: StepInProgress | None = None
+    # Why it has failed in this run.
+    failure: str | None = None
+    # Whether this run or an earlier one created its Node object, which no kubelet uses yet.
+    is_created: bool = False
+    # Whether a deployment has begun to add it, and no run has reported its follow-up. A cordon
+    # does not show this, because a removal or a redeployment leaves the same one.
+    is_joining: bool = False
+    # The Salt job ID of a deployment that started and is not known to have succeeded. It is
+    # REMOVAL_STARTED instead if a removal has started to dismantle the node, and empty if an older
+    # release recorded the failure.
+    unfinished: str | None = None
+    # The peer URL of an etcd learner that was added but not yet promoted or removed.
+    learner: str | None = None
+    # The peer URL of a learner that its deployment may add and promote by itself.
+    host_learner: str | None = None
+    # The outstanding follow-up tasks ("deferred work"). Each replaces a disruptive Salt state that
+    # its deployment skipped, such as a restart of CoreDNS.
+    deferred: tuple[str, ...] = ()
+    # Labels do not show this: they are set before the deployment.
+    role_addition: RoleAddition | None = None
+    # A redeployed node looks as it did before.
+    redeployment: Redeployment | None = None
+    # A request that no run has finished or undone. ``select_open`` says whether it still stands.
+    removal: RemovalIntent | None = None
+    # The address of a host that a removal has yet to wipe. Nothing else may be left of the node.
+    unwiped: str | None = None
+    # A removed node looks like a new one.
+    departure: DepartedHost | None = None
+
+
+NO_FACTS = NodeRecord()
+
+
+@dataclass
+class JournalRecord:
+    """The progress of one run, and what earlier runs left. ``JournalWriter`` makes all changes."""
 
     # The run ID.
     run: str
@@ -144,53 +182,41 @@ class JournalRecord:
     ended: float | None = None
     # How the run ended: "ended", "failed" or "been interrupted".
     outcome: str = ""
-    # The current step of each node. After the run, the steps that may still be running.
-    nodes: Mapping[str, StepInProgress] = field(default_factory=dict)
-    # The reason for each failure, by node.
-    failed: Mapping[str, str] = field(default_factory=dict)
-    # The Node objects that this run or an earlier one created, and that no kubelet uses yet.
-    created: tuple[str, ...] = ()
+    # Only the nodes about which there is a fact, so that it does not grow with the cluster.
+    nodes: dict[str, NodeRecord] = field(default_factory=dict)
     # The number of nodes that finished successfully.
     finished: int = 0
     # The most recent progress lines.
     lines: tuple[LogLine, ...] = ()
     # The number of lines logged so far, including those that were dropped from ``lines``.
     line_count: int = 0
-    # The Salt job ID of each deployment that started and is not known to have succeeded, by node.
-    # The value is REMOVAL_STARTED instead if a removal has started to dismantle the node, and empty
-    # if an older release recorded the failure.
-    unfinished: Mapping[str, str] = field(default_factory=dict)
-    # The peer URL of each etcd learner that was added but not yet promoted or removed, by node.
-    learners: Mapping[str, str] = field(default_factory=dict)
-    # The peer URL of each learner that a deployment may add and promote by itself, by node.
-    host_learners: Mapping[str, str] = field(default_factory=dict)
-    # The outstanding follow-up tasks ("deferred work"), by node. Each replaces a disruptive Salt
-    # state that the node's deployment skipped, such as a restart of CoreDNS.
-    deferred: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     # The final checks that are due and have not passed: "coredns", or a control-plane Pod's name.
     pending_checks: tuple[str, ...] = ()
-    # The roles being added, by node. Labels do not show this: they are set before the deployment.
-    role_additions: Mapping[str, RoleAddition] = field(default_factory=dict)
-    # The nodes that a deployment has begun to add, and whose follow-up no run has reported. A
-    # cordon does not show this, because a removal or a redeployment leaves the same one.
-    joining: tuple[str, ...] = ()
-    # The address of each host that a removal has yet to wipe. Nothing else may be left of its node.
-    unwiped: Mapping[str, str] = field(default_factory=dict)
-    # The requests that no run has finished or undone. ``select_open`` says which still stand.
-    removals: Mapping[str, RemovalIntent] = field(default_factory=dict)
-    # By node. The cluster does not show these, because a removed node looks like a new one.
-    departed: Mapping[str, DepartedHost] = field(default_factory=dict)
-    # By node. The cluster does not show these, because a redeployed node looks as it did before.
-    redeploying: Mapping[str, Redeployment] = field(default_factory=dict)
+
+    def get(self, name: str) -> NodeRecord:
+        return self.nodes.get(name, NO_FACTS)
+
+    def collect(self, get_fact: Callable[[NodeRecord], T | None]) -> dict[str, T]:
+        """Return one fact by node, where it is not None. This visits every record."""
+        nodes = self.nodes.items()
+        return {name: fact for name, node in nodes if (fact := get_fact(node)) is not None}
+
+    @property
+    def steps(self) -> dict[str, StepInProgress]:
+        return self.collect(lambda node: node.step)
+
+    @property
+    def learners(self) -> dict[str, str]:
+        return self.collect(lambda node: node.learner)
+
+    @property
+    def all_learners(self) -> dict[str, str]:
+        return self.collect(lambda node: node.learner or node.host_learner)
 
     @property
     def jobs(self) -> set[str]:
         """The IDs of the Salt jobs that may still be running."""
-        return {step.job for step in self.nodes.values() if step.job}
-
-    @property
-    def all_learners(self) -> dict[str, str]:
-        return {**self.host_learners, **self.learners}
+        return {step.job for step in self.steps.values() if step.job}
 
     @property
     def description(self) -> str:
@@ -198,20 +224,20 @@ class JournalRecord:
 
     @property
     def current_steps(self) -> dict[str, StepInProgress]:
-        """The steps in ``nodes`` that this run started, without those of earlier runs."""
-        return {name: step for name, step in self.nodes.items() if step.since >= self.started}
+        """The steps that this run started, without those of earlier runs."""
+        return {name: step for name, step in self.steps.items() if step.since >= self.started}
 
     def is_dismantled(self, node: str) -> bool:
         """Return whether a removal is past its point of no return, and has not ended."""
-        return self.unfinished.get(node) == REMOVAL_STARTED
+        return self.get(node).unfinished == REMOVAL_STARTED
 
     def get_unwiped_address(self, node: str) -> str | None:
         """Return where a partly removed node is still installed, unless it was deployed since."""
-        return self.unwiped.get(node) if self.is_dismantled(node) else None
+        return self.get(node).unwiped if self.is_dismantled(node) else None
 
     def get_role_addition(self, node_obj: NodeObject) -> RoleAddition | None:
         """Return the addition recorded for this Node, but not for an earlier Node of its name."""
-        addition = self.role_additions.get(get_name(node_obj))
+        addition = self.get(get_name(node_obj)).role_addition
         return addition if addition and addition.uid == get_uid(node_obj) else None
 
     def get_lines_after(self, line_count: int) -> tuple[LogLine, ...]:
@@ -225,27 +251,16 @@ class JournalRecord:
         return self.lines[-new_line_count:]
 
 
-# The next run inherits these whole, and ``unwiped`` for the nodes that are still dismantled.
-INHERITED_FIELDS = (
-    *("nodes", "created", "unfinished", "joining", "redeploying", "role_additions"),
-    *("learners", "host_learners", "deferred", "pending_checks", "removals", "departed"),
-)
-
-
 def build_next_record(previous: JournalRecord | None, new: JournalRecord) -> JournalRecord:
-    """Return the initial content of a run's journal.
-
-    It is ``new`` plus whatever ``previous``, the journal of the last run, lists as unfinished.
-    """
+    """Return ``new``, plus whatever the last run has left unfinished."""
     if previous is None:
         return new
-    inherited = {name: getattr(previous, name) for name in INHERITED_FIELDS}
-    unwiped = {
-        name: address
-        for name in previous.unwiped
-        if (address := previous.get_unwiped_address(name))
+    nodes = {
+        name: replace(node, failure=None, unwiped=previous.get_unwiped_address(name) or None)
+        for name, node in previous.nodes.items()
     }
-    return replace(new, unwiped=unwiped, **inherited)
+    nodes = {name: node for name, node in nodes.items() if node != NO_FACTS}
+    return replace(new, nodes=nodes, pending_checks=previous.pending_checks)
 
 
 def serialize(record: JournalRecord) -> str:
@@ -255,24 +270,30 @@ def serialize(record: JournalRecord) -> str:
     of nodes fail, the progress lines and failure reasons are dropped. The names of the failed nodes
     remain.
     """
-    text = _dump_json(record)
-    if len(text) > MAX_BYTES:
-        failed = dict.fromkeys(record.failed, "see report")
-        text = _dump_json(replace(record, lines=(), failed=failed))
-    return text
-
-
-def _dump_json(record: JournalRecord) -> str:
     # The fields' names are the stored keys: add new ones, but never rename or remove any.
     fields = dict(vars(record))
     fields["doing"] = fields.pop("command")
     fields["told"] = fields.pop("line_count")
-    fields["lines"] = [line.text for line in record.lines]
+    lines = fields["lines"]
+    fields["lines"] = [line.text for line in lines]
     fields["line_updates"] = [
-        None if line.update is None else [line.update.node, line.update.detail]
-        for line in record.lines
+        None if line.update is None else [line.update.node, line.update.detail] for line in lines
     ]
-    return json.dumps(fields, separators=(",", ":"), sort_keys=True, default=vars)
+    nodes = record.nodes.items()
+    for key, fact in _STORED_FLAGS.items():
+        fields[key] = sorted(name for name, node in nodes if getattr(node, fact))
+    for key, (fact, _) in _STORED_FACTS.items():
+        absent = getattr(NO_FACTS, fact)
+        fields[key] = {
+            name: value for name, node in nodes if (value := getattr(node, fact)) is not absent
+        }
+
+    dump = partial(json.dumps, separators=(",", ":"), sort_keys=True, default=vars)
+    text = dump(fields)
+    if len(text) > MAX_BYTES:
+        failed = dict.fromkeys(fields["failed"], "see report")
+        text = dump({**fields, "lines": [], "line_updates": [], "failed": failed})
+    return text
 
 
 def parse_config_map(config_map: Mapping[str, Any] | None) -> JournalRecord | None:
@@ -286,48 +307,49 @@ def parse(text: str) -> JournalRecord | None:
     """Parse the JSON of a stored journal, ignoring unknown keys. Return None if it is invalid."""
     try:
         fields = sanitize_json(json.loads(text))
-        record = _parse_fields(fields)
+        _migrate(fields)
+        return _parse_fields(fields)
     except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
         return None
-    return _migrate(record, fields.keys())
 
 
-def _migrate(record: JournalRecord, stored: Collection[str]) -> JournalRecord:
-    """Infer the fields that an older release has not stored."""
-    if "unfinished" not in stored:
-        unfinished = dict.fromkeys(record.failed, "")
-        for node, step in record.nodes.items():
+def _migrate(fields: dict[str, Any]) -> None:
+    """Infer the keys that an older release has not stored."""
+    steps, failed, unwiped = fields["nodes"], fields.get("failed", {}), fields.get("unwiped", {})
+    if "unfinished" not in fields:
+        fields["unfinished"] = dict.fromkeys(failed, "")
+        for name, entry in steps.items():
+            step = _parse_step(entry)
             if step.step == StepName.DEPLOY:
-                unfinished[node] = step.job
+                fields["unfinished"][name] = step.job
             if step.step in LEGACY_DESTRUCTIVE_STEPS:
-                unfinished[node] = REMOVAL_STARTED
-        record = replace(record, unfinished=unfinished)
-    if "joining" not in stored:
-        # Any node that was left unfinished may be new.
-        names = {*record.nodes, *record.failed, *record.unfinished}
-        record = replace(record, joining=tuple(sorted(names)))
-    dismantled = list(filter(record.is_dismantled, record.unfinished))
-    if "removals" not in stored:
-        match = re.fullmatch(r"replace_node (\S+)(?: new=(\S+))?", record.command)
+                fields["unfinished"][name] = REMOVAL_STARTED
+    # Any node that was left unfinished may be new.
+    fields.setdefault("joining", [*steps, *failed, *fields["unfinished"]])
+    dismantled = [name for name, job in fields["unfinished"].items() if job == REMOVAL_STARTED]
+    if "removals" not in fields:
+        match = re.fullmatch(r"replace_node (\S+)(?: new=(\S+))?", str(fields["doing"]))
         replacements = {match[1]: match[2] or match[1]} if match else {}
-        removals = {name: RemovalIntent(replacements.get(name, "")) for name in dismantled}
-        record = replace(record, removals=removals)
-    if "departed" not in stored:
+        fields["removals"] = {
+            name: vars(RemovalIntent(replacements.get(name, ""))) for name in dismantled
+        }
+    if "departed" not in fields:
         # Such a journal does not show the removals that have finished.
-        departed = {
-            name: DepartedHost((record.unwiped[name],) if name in record.unwiped else ())
+        fields["departed"] = {
+            name: vars(DepartedHost((unwiped[name],) if name in unwiped else ()))
             for name in dismantled
         }
-        record = replace(record, departed=departed)
-    return record
 
 
 def _parse_fields(fields: Mapping[str, Any]) -> JournalRecord:
     """Convert the journal's JSON, which an administrator may have edited, into a JournalRecord."""
-
-    def by_node(key: str, parse_entry: Callable[[Any], T]) -> dict[str, T]:
-        return {name: parse_entry(entry) for name, entry in fields.get(key, {}).items()}
-
+    facts: dict[str, dict[str, Any]] = defaultdict(dict)
+    for key, fact in _STORED_FLAGS.items():
+        for name in fields[key]:
+            facts[str(name)][fact] = True
+    for key, (fact, parse_fact) in _STORED_FACTS.items():
+        for name, entry in fields.get(key, {}).items():
+            facts[name][fact] = parse_fact(entry)
     ended = fields.get("ended")
     return JournalRecord(
         run=str(fields["run"]),
@@ -337,23 +359,11 @@ def _parse_fields(fields: Mapping[str, Any]) -> JournalRecord:
         started=parse_timestamp(fields["started"]),
         ended=None if ended is None else parse_timestamp(ended),
         outcome=str(fields.get("outcome", "")),
-        nodes={name: _parse_step(step) for name, step in fields["nodes"].items()},
-        failed=by_node("failed", str),
-        created=tuple(map(str, fields["created"])),
+        nodes={name: NodeRecord(**facts[name]) for name in sorted(facts)},
         finished=_parse_count(fields.get("finished", 0)),
         lines=_parse_lines(list(map(str, fields["lines"])), fields.get("line_updates")),
         line_count=_parse_count(fields.get("told", 0)),
-        unfinished=by_node("unfinished", str),
-        unwiped=by_node("unwiped", str),
-        learners=by_node("learners", str),
-        host_learners=by_node("host_learners", str),
-        deferred=by_node("deferred", lambda kinds: tuple(map(str, kinds))),
         pending_checks=tuple(map(str, fields.get("pending_checks", ()))),
-        role_additions=by_node("role_additions", _parse_role_addition),
-        joining=tuple(map(str, fields.get("joining", ()))),
-        redeploying=by_node("redeploying", _parse_redeployment),
-        removals=by_node("removals", _parse_intent),
-        departed=by_node("departed", _parse_departure),
     )
 
 
@@ -394,6 +404,25 @@ def _parse_role_addition(fields: Mapping[str, Any]) -> RoleAddition:
         needed_repair=bool(fields["needed_repair"]),
         is_verified=bool(fields["is_verified"]),
     )
+
+
+# The ConfigMap keeps the facts by topic, as all releases have. Never rename or remove a key.
+# These keys hold a list of the nodes for which a field of ``NodeRecord`` is true.
+_STORED_FLAGS = {"created": "is_created", "joining": "is_joining"}
+# These hold a field's value by node, and come with the function that parses it.
+_STORED_FACTS: dict[str, tuple[str, Callable[[Any], object]]] = {
+    "nodes": ("step", _parse_step),
+    "failed": ("failure", str),
+    "unfinished": ("unfinished", str),
+    "learners": ("learner", str),
+    "host_learners": ("host_learner", str),
+    "deferred": ("deferred", lambda kinds: tuple(map(str, kinds))),
+    "role_additions": ("role_addition", _parse_role_addition),
+    "redeploying": ("redeployment", _parse_redeployment),
+    "removals": ("removal", _parse_intent),
+    "unwiped": ("unwiped", str),
+    "departed": ("departure", _parse_departure),
+}
 
 
 def _parse_lines(texts: list[str], updates: object) -> tuple[LogLine, ...]:

@@ -83,8 +83,8 @@ class JournalWriter:
             log.debug(
                 "the journal of run %s has %d open steps and %d unfinished deployments",
                 previous.run,
-                len(previous.nodes),
-                len(previous.unfinished),
+                len(previous.steps),
+                len(previous.collect(lambda node: node.unfinished)),
             )
         # The Salt jobs of this run, and those that earlier runs may have left running.
         self.known_jobs = set(previous.jobs if previous else ())
@@ -120,63 +120,57 @@ class JournalWriter:
                 self._flush_failed_at = self._clock.monotonic()
                 log.debug("cannot update the journal, will retry: %s", error.message)
 
-    def reset(self, busy: Collection[str] = ()) -> None:
-        """Delete from the journal the steps that earlier runs left in progress.
+    def update(self, node: str, **facts: Any) -> None:
+        """Set fields of the node's ``NodeRecord``. The next write stores them."""
+        self.record.nodes[node] = replace(self.record.get(node), **facts)
+        if self.record.nodes[node] == record.NO_FACTS:
+            del self.record.nodes[node]
 
-        The steps of the ``busy`` nodes, where a Salt job may still be running, are kept.
-        """
-        nodes = {name: step for name, step in self.record.nodes.items() if name in busy}
-        self.record = replace(self.record, nodes=nodes)
+    def reset(self, busy: Collection[str] = ()) -> None:
+        """Delete the steps of earlier runs, except where a Salt job may still be running."""
+        for name in self.record.steps.keys() - busy:
+            self.update(name, step=None)
         self.save()
 
     def step_started(self, node: str, step: str) -> None:
-        """Record in the journal that a node is about to start a step.
-
-        Raises LockLostError or UnreachableError if the journal cannot be written; the step must
-        then not start.
-        """
-        self._set("nodes", node, record.StepInProgress(step, self._clock.now()))
+        """Raises LockLostError or UnreachableError if the write fails. The step must not start."""
+        if not self.record.get(node).step:
+            # The live display lists the nodes in the order in which they have started.
+            self.record.nodes[node] = self.record.nodes.pop(node, record.NO_FACTS)
+        self.update(node, step=record.StepInProgress(step, self._clock.now()))
         self._write_or_batch(self.save)
 
     def job_started(self, node: str, job: str) -> None:
         """Record the Salt job of a node's current step before starting the job."""
         self.known_jobs.add(job)
-        step = self.record.nodes[node]
-        self._set("nodes", node, replace(step, job=job))
-        if step.step == StepName.DEPLOY:
-            self._set("unfinished", node, job)
-            self._update_redeployment(
-                node, since=self._clock.now(), is_started=True, is_verified=False
+        facts = self.record.get(node)
+        assert facts.step is not None
+        self.update(node, step=replace(facts.step, job=job))
+        if facts.step.step == StepName.DEPLOY:
+            redeployment = facts.redeployment and replace(
+                facts.redeployment, since=self._clock.now(), is_started=True, is_verified=False
             )
+            self.update(node, unfinished=job, redeployment=redeployment)
         self.save()
 
     def node_created(self, node: str) -> None:
         """Record that a Node object is about to be created, so that it can be cleaned up later."""
-        self.record = replace(self.record, created=tuple(sorted({*self.record.created, node})))
+        self.update(node, is_created=True)
         self.save()
 
     def record_learner(self, node: str, peer_url: str) -> None:
         """Record in the journal that a node is about to be added to etcd as a learner."""
-        self._set("learners", node, peer_url)
+        self.update(node, learner=peer_url)
         self.save()
-
-    def record_host_learner(self, node: str, peer_url: str) -> None:
-        """Record that the deployment that is about to start may add a learner."""
-        self._set("host_learners", node, peer_url)
 
     def forget_learner(self, node: str) -> None:
         """Drop a node's etcd learner from the journal, because it was promoted or removed."""
-        self._set("learners", node, None)
-        self._set("host_learners", node, None)
+        self.update(node, learner=None, host_learner=None)
 
     def record_role_addition(self, node: str, addition: RoleAddition) -> None:
         """Record the roles that a deployed node is about to get, or how far it has got."""
-        self._set("role_additions", node, addition)
+        self.update(node, role_addition=addition)
         self.save()
-
-    def forget_role_addition(self, node: str) -> None:
-        """Record that a node's new roles need no further work."""
-        self._set("role_additions", node, None)
 
     def cover_nodes(self, names: Container[str], redeployments: Mapping[str, str] = {}) -> None:
         """Forget the redeployments of these nodes, except those that this run continues.
@@ -186,7 +180,7 @@ class JournalWriter:
         """
         now = self._clock.now()
         group = compute_digest({"nodes": sorted(redeployments)})[:SHORT_DIGEST_LENGTH]
-        entries = self.record.redeploying
+        entries = self.record.collect(lambda node: node.redeployment)
         kept = {
             name: entry
             for name, entry in entries.items()
@@ -200,56 +194,29 @@ class JournalWriter:
         for name, request in redeployments.items():
             kept.setdefault(name, Redeployment(request, now, group))
         if kept != entries:
-            self.record = replace(self.record, redeploying=kept)
+            for name in entries | kept:
+                self.update(name, redeployment=kept.get(name))
             self.try_save()
 
     def redeployment_checked(self, node: str, has_passed: bool) -> None:
         """Record that the request need not deploy a node once more, or else that it has to."""
-        entry = self.record.redeploying.get(node)
+        entry = self.record.get(node).redeployment
         if entry and entry.is_started:
-            self._update_redeployment(node, is_started=has_passed, is_verified=has_passed)
+            entry = replace(entry, is_started=has_passed, is_verified=has_passed)
+            self.update(node, redeployment=entry)
             self.try_save()
-
-    def record_joining(self, node: str) -> None:
-        """Record that the deployment that is about to start adds the node to the cluster."""
-        self.record = replace(self.record, joining=tuple(sorted({*self.record.joining, node})))
-
-    def forget_joining(self, nodes: Container[str]) -> None:
-        """Record that later runs need not count these nodes as new."""
-        joining = tuple(name for name in self.record.joining if name not in nodes)
-        self.record = replace(self.record, joining=joining)
-
-    def work_deferred(self, node: str, kinds: Collection[str]) -> None:
-        """Record the follow-up tasks, such as restarting CoreDNS, due after a node's deployment.
-
-        They replace disruptive Salt states that the deployment skips. The change stays in memory
-        until the journal is next written, which ``job_started`` does before the deployment starts.
-        """
-        self._set("deferred", node, tuple(kinds) or None)
 
     def clear_deferred_work(self, kind: str, nodes: Collection[str]) -> None:
         """Record that a follow-up task, such as restarting CoreDNS, is done for these nodes."""
-        deferred = dict(self.record.deferred)
         for node in nodes:
-            deferred[node] = tuple(other for other in deferred.get(node, ()) if other != kind)
-            if not deferred[node]:
-                del deferred[node]
-        self.record = replace(self.record, deferred=deferred)
+            kinds = self.record.get(node).deferred
+            self.update(node, deferred=tuple(other for other in kinds if other != kind))
         self._write_or_batch(self.try_save)
 
     def update_checks(self, due: Collection[str] = (), passed: Collection[str] = ()) -> None:
         """Record which final checks later runs have to repeat, and which have passed."""
         pending = set(self.record.pending_checks).difference(passed).union(due)
-        self.record = replace(self.record, pending_checks=tuple(sorted(pending)))
-
-    def forget_created_node(self, node: str) -> None:
-        """Record that a new Node needs no cleanup, because a kubelet uses it or it was deleted."""
-        created = tuple(name for name in self.record.created if name != node)
-        self.record = replace(self.record, created=created)
-
-    def clear_unfinished(self, node: str) -> None:
-        """Stop listing a node as partly deployed or partly removed, because that work completed."""
-        self._set("unfinished", node, None)
+        self.record.pending_checks = tuple(sorted(pending))
 
     def record_request(
         self,
@@ -265,19 +232,17 @@ class JournalWriter:
         # A replacement cannot finish once its new node is removed, or takes another node's place.
         taken = {name for name, intent in leaving.items() if intent.new != name}
         taken.update(intent.new for name, intent in leaving.items() if intent.new not in ("", name))
-        removals = {
-            name: intent
-            for name, intent in self.record.removals.items()
-            if name in still_open and name not in staying and intent.new not in taken
-        }
-        removals.update(leaving)
-        departed = {
-            name: host
-            for name, host in self.record.departed.items()
-            if name not in staying or name in leaving
-        }
-        if (removals, departed) != (self.record.removals, self.record.departed):
-            self.record = replace(self.record, removals=removals, departed=departed)
+        before = dict(self.record.nodes)
+        for name, node in before.items():
+            if node.removal and not (
+                name in still_open and name not in staying and node.removal.new not in taken
+            ):
+                self.update(name, removal=None)
+            if node.departure and name in staying and name not in leaving:
+                self.update(name, departure=None)
+        for name, intent in leaving.items():
+            self.update(name, removal=intent)
+        if self.record.nodes != before:
             self.save()
 
     @contextmanager
@@ -285,54 +250,43 @@ class JournalWriter:
         self, node: str, host: DepartedHost, declared: Container[str]
     ) -> Iterator[None]:
         """Store that a host has left, and take that back if the ``with`` block raises."""
-        before = self.record
-        if before.is_dismantled(node) and node in before.departed:
+        before = self.record.get(node)
+        if self.record.is_dismantled(node) and before.departure:
             yield
             return
-        departed = _put(before.departed, node, host)
+        self.update(node, departure=host, unfinished=record.REMOVAL_STARTED, role_addition=None)
+        departed = self.record.collect(lambda each: each.departure)
         undeclared = [name for name in departed if name not in declared]
         undeclared.sort(key=lambda name: departed[name].since)
-        for name in undeclared[: -record.MAX_UNDECLARED_DEPARTURES]:
-            del departed[name]
-        self.record = replace(before, departed=departed)
-        self._set("unfinished", node, record.REMOVAL_STARTED)
-        self.forget_role_addition(node)
+        forgotten = undeclared[: -record.MAX_UNDECLARED_DEPARTURES]
+        for name in forgotten:
+            self.update(name, departure=None)
         try:
             self.save()
             yield
         except Exception:
-            self.record = replace(
-                self.record,
-                departed=before.departed,
+            for name in forgotten:
+                self.update(name, departure=departed[name])
+            self.update(
+                node,
+                departure=before.departure,
                 unfinished=before.unfinished,
-                role_additions=before.role_additions,
+                role_addition=before.role_addition,
             )
             raise
 
-    def forget_departure(self, node: str) -> None:
-        """Record that the node's name now stands for its replacement."""
-        self._set("departed", node, None)
-
-    def close_intent(self, node: str) -> None:
-        """Record that the goal of a node's removal or replacement has been observed."""
-        self._set("removals", node, None)
-
-    def record_unwiped_host(self, node: str, address: str | None) -> None:
-        """Record the host that a removal is going to wipe, or None once that is no longer due."""
-        self._set("unwiped", node, address)
-
     def node_finished(self, node: str, failure: str = "") -> None:
         """Record that a node has succeeded or, if ``failure`` gives a reason, failed."""
-        self._set("nodes", node, None)
+        self.update(node, step=None)
         if failure:
-            self._set("failed", node, sanitize(failure, record.MAX_FAILURE_LENGTH))
+            self.update(node, failure=sanitize(failure, record.MAX_FAILURE_LENGTH))
         else:
-            self.record = replace(self.record, finished=self.record.finished + 1)
+            self.record.finished += 1
         self._write_or_batch(self.try_save)
 
     def node_stopped(self, node: str) -> None:
         """Record that the run stopped between two steps of a node. This is not a failure."""
-        self._set("nodes", node, None)
+        self.update(node, step=None)
         self._write_or_batch(self.try_save)
 
     def log_line(self, line: LogLine) -> None:
@@ -341,13 +295,12 @@ class JournalWriter:
         if update is not None:
             update = NodeUpdate(update.node, sanitize(update.detail, record.MAX_LINE_LENGTH))
         lines = (*self.record.lines, LogLine(sanitize(line.text, record.MAX_LINE_LENGTH), update))
-        self.record = replace(
-            self.record, lines=lines[-record.MAX_LINES :], line_count=self.record.line_count + 1
-        )
+        self.record.lines = lines[-record.MAX_LINES :]
+        self.record.line_count += 1
         self._has_pending_changes = True
 
     def close(self, outcome: str) -> None:
-        self.record = replace(self.record, ended=self._clock.now(), outcome=outcome)
+        self.record.ended, self.record.outcome = self._clock.now(), outcome
         self.try_save()
 
     def try_save(self) -> None:
@@ -362,15 +315,6 @@ class JournalWriter:
         Raises LockLostError if a newer run has taken the journal over.
         """
         self._retry(self._write)
-
-    def _set(self, field: str, node: str, value: object) -> None:
-        """Set a node's entry in a field of the record. None deletes it."""
-        changes: dict[str, Any] = {field: _put(getattr(self.record, field), node, value)}
-        self.record = replace(self.record, **changes)
-
-    def _update_redeployment(self, node: str, **changes: Any) -> None:
-        if entry := self.record.redeploying.get(node):
-            self._set("redeploying", node, replace(entry, **changes))
 
     def _write_or_batch(self, write: Callable[[], None]) -> None:
         """Call ``write`` to store the journal now, unless writes are being rate-limited."""
@@ -403,10 +347,3 @@ class JournalWriter:
 
     def _retry(self, request: Callable[[], T]) -> T:
         return retry_on_conflict(request, TimeLimit(RETRY_TIMEOUT_S, self._clock, RETRY_INTERVAL_S))
-
-
-def _put(entries: Mapping[str, T], node: str, value: T | None) -> dict[str, T]:
-    """Return a copy in which a node's entry is set. None deletes it."""
-    if value is None:
-        return {name: entry for name, entry in entries.items() if name != node}
-    return {**entries, node: value}

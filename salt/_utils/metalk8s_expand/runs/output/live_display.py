@@ -115,22 +115,21 @@ class LiveDisplay:
         """Add the nodes that have finished since the last redraw to ``self._finished``.
 
         ``record`` names the failed nodes, but has only the number of successful ones. A node is
-        taken to have succeeded if it has disappeared from ``record.nodes`` (the nodes in progress)
-        without failing.
+        taken to have succeeded if it has disappeared from ``record.steps`` without failing.
         """
         known_successes = sum(not node.failure for node in self._finished.values())
         new_successes = record.finished - known_successes
         for name, step in record.current_steps.items():
             self._node_start_times.setdefault(name, step.since)
 
-        departed_names = [name for name in self._node_start_times if name not in record.nodes]
+        departed_names = [name for name in self._node_start_times if not record.get(name).step]
         for name in departed_names:
             started_at = self._node_start_times.pop(name)
             self._announced_steps.pop(name, None)
-            if name not in record.failed and new_successes > 0:
+            if record.get(name).failure is None and new_successes > 0:
                 new_successes -= 1
                 self._finished[name] = FinishedNode(name, now - started_at)
-        for name, reason in record.failed.items():
+        for name, reason in record.collect(lambda node: node.failure).items():
             self._finished[name] = FinishedNode(name, 0.0, escape_control_chars(reason))
 
     def _build_view(self, record: JournalRecord, now: float) -> LiveView:
@@ -140,11 +139,12 @@ class LiveDisplay:
         for name, step in steps.items():
             detail = self._details.get(name) or DEFAULT_DETAILS.get(step.step, "")
             active.append(ActiveNode(name, step.step, max(0.0, now - step.since), detail))
+        failed = len(record.collect(lambda node: node.failure))
         return LiveView(
             active=active,
             ended=list(self._finished.values()),
-            finished=record.finished + len(record.failed),
-            failed=len(record.failed),
+            finished=record.finished + failed,
+            failed=failed,
             total=self.total,
             elapsed=now - record.started,
         )

@@ -182,7 +182,9 @@ def list_journal_calls(scenario):
     """Return the calls about a node, each as the name of the method and its arguments."""
     calls = scenario.journal.method_calls
     return [
-        (name, *arguments) for name, arguments, _ in calls if arguments and name != "work_deferred"
+        (name, *arguments, *([facts] if name == "update" else []))
+        for name, arguments, facts in calls
+        if arguments and "deferred" not in facts
     ]
 
 
@@ -224,7 +226,7 @@ def test_run_without_the_lock_changes_nothing(setting: Any) -> None:
     assert [scenario.expansion.errors[name].retcode for name in ("w-1", "w-2")] == [9, 9]
     assert scenario.steps("w-1")[-1] == ("deploy", True)
     # A newer run is active and owns the changes of this one.
-    assert ("forget_created_node", "w-2") not in list_journal_calls(scenario)
+    assert ("update", "w-2", {"is_created": False}) not in list_journal_calls(scenario)
 
 
 def test_dead_minion_is_noted_and_stops_no_deployment(setting: Any) -> None:
@@ -509,8 +511,8 @@ def test_journal_records_start_and_end_of_every_step(setting: Any) -> None:
     scenario = setting(node("w-1"))
     scenario.execute()
     assert list_journal_calls(scenario) == [
-        ("step_started", "w-1", "register"), ("node_created", "w-1"), ("step_started", "w-1", "deploy"), ("record_joining", "w-1"), ("job_started", "w-1", "job-1"),
-        ("forget_created_node", "w-1"), ("clear_unfinished", "w-1"), ("step_started", "w-1", "verify"), ("redeployment_checked", "w-1"), ("step_started", "w-1", "uncordon"), ("forget_joining", ["w-1"]), ("node_finished", "w-1"),
+        ("step_started", "w-1", "register"), ("node_created", "w-1"), ("step_started", "w-1", "deploy"), ("update", "w-1", {"is_joining": True}), ("job_started", "w-1", "job-1"),
+        ("update", "w-1", {"is_created": False, "unfinished": None}), ("step_started", "w-1", "verify"), ("redeployment_checked", "w-1"), ("step_started", "w-1", "uncordon"), ("update", "w-1", {"is_joining": False}), ("node_finished", "w-1"),
     ]  # fmt: skip
 
 
@@ -701,7 +703,7 @@ class TestRunningJob:
             "its minion does not respond"
             in scenario.expansion.build_node_report("cp-1").as_dict()["undone"][-1]
         )
-        assert ("forget_created_node", "cp-1") not in list_journal_calls(scenario)
+        assert ("update", "cp-1", {"is_created": False}) not in list_journal_calls(scenario)
         assert scenario.expansion.build_node_report("w-1").ok
 
     def test_run_waits_for_a_highstate_that_others_have_started(self, setting: Any) -> None:
@@ -987,7 +989,7 @@ class TestPreparation:
         scenario.prepare_all()
         assert scenario.jobs.names == []
         assert {error.retcode for error in scenario.expansion.errors.values()} == {9}
-        assert ("forget_created_node", "cp-1") not in list_journal_calls(scenario)
+        assert ("update", "cp-1", {"is_created": False}) not in list_journal_calls(scenario)
 
     def test_preparation_that_never_returns_times_out_and_is_kept(self, setting: Any) -> None:
         scenario = setting(member("cp-1"), member("cp-2"), deploy_timeout=60.0)

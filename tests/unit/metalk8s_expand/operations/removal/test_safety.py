@@ -373,8 +373,8 @@ class TestChangeDuringTheRun:
         has_acted = bool(
             select_destructive(cluster.events) or cluster.nodes_with("out-of-service changed")
         )
-        journal = read_journal(cluster.kube)
-        assert ("cp-1" in journal.unfinished, "cp-1" in journal.departed) == (has_acted, has_acted)
+        node = read_journal(cluster.kube).get("cp-1")
+        assert (node.unfinished is not None, node.departure is not None) == (has_acted, has_acted)
 
     @pytest.mark.parametrize("step", DESTRUCTIVE_STEPS)
     def test_metalk8s_starts_an_operation(self, cluster, step, before_step):

@@ -61,13 +61,12 @@ def read_unfinished_deployments(
     The journal lists these deployments. An orchestration keeps running if its runner is killed, so
     it may have finished since. Its result is therefore looked up in the master's job cache.
     """
-    unfinished_jobs = journal.unfinished if journal else {}
     orchestrations = cluster.orchestrations()
     deployments = {}
     for name in names:
-        if name not in unfinished_jobs:
+        job = journal.get(name).unfinished if journal else None
+        if job is None:
             continue
-        job = unfinished_jobs[name]
         # Instead of a job ID, the journal may record that a removal has started.
         result = orchestrations.result(job) if job.isdigit() else None
         succeeded = None

@@ -105,7 +105,8 @@ def _find_blocking_learners(
     The learner of the first etcd node is not in its way, because its deployment reuses it.
     """
     first = next((node.name for node in plan.nodes if node.deploys_etcd), None)
-    members = snapshot.members if first or record.host_learners else None
+    has_host_learners = any(node.host_learner for node in record.nodes.values())
+    members = snapshot.members if first or has_host_learners else None
     leftovers = learners.find_leftovers(settings, record, members or ())
     return {
         name: peer_url
@@ -119,10 +120,9 @@ def _describe_unfinished_roles(
 ) -> list[Problem]:
     """Warn about half-added roles outside the plan, because deployments trust their labels."""
     warnings = []
-    for name in sorted(record.role_additions.keys() - {node.name for node in plan.nodes}):
-        if record.role_additions[name].is_verified or name in leaving:
-            continue
-        if addition := record.get_role_addition(snapshot.nodes.get(name) or {}):
+    for name in sorted(record.nodes.keys() - {node.name for node in plan.nodes}):
+        addition = record.get_role_addition(snapshot.nodes.get(name) or {})
+        if addition and not addition.is_verified and name not in leaving:
             message = Hint(
                 f"the addition of {', '.join(addition.roles)} is unfinished, so it may be labeled"
                 " with roles that it does not serve; finish it: ",

@@ -158,7 +158,8 @@ class _Stages:
         """Return the nodes that an unfinished run of the same request has deployed again."""
         return [
             name
-            for name, entry in (self.journal.redeploying if self.journal else {}).items()
+            for name, node in (self.journal.nodes if self.journal else {}).items()
+            if (entry := node.redeployment)
             if name in conditions and entry.belongs_to(requests.get(name), self.clock.now())
             if _is_redeployed(entry, self.snapshot.nodes[name], conditions[name])
             if name not in self.last_deployments or self.last_deployments[name].succeeded

@@ -178,7 +178,7 @@ def _may_restart_member(
 def _is_joining(cluster: ClusterContext, name: str) -> bool:
     """Return whether the run that began to add the node has ended before it was in service."""
     record = read_journal(cluster.kube)
-    return record is not None and name in record.joining
+    return record is not None and record.get(name).is_joining
 
 
 def _read_initial_cluster(cluster: ClusterContext, name: str) -> set[str] | None:

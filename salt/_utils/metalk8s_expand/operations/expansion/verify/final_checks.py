@@ -201,9 +201,10 @@ class _RecoveryMonitor:
 
     def _check_pods(self) -> None:
         run = self._expansion.run
+        unfinished = run.journal.record.collect(lambda node: node.unfinished)
         # Skip failed nodes. They already have an error, and their Pods may never have been created.
         problems_by_pod = verification.find_unready_control_plane_pods(
-            run.cluster.kube, self._expansion.errors, run.journal.record.unfinished
+            run.cluster.kube, self._expansion.errors, unfinished
         )
         unready = [pod for pod in problems_by_pod if pod not in self._ignored_pods]
         self.pod_problems = [problem for pod in unready for problem in problems_by_pod[pod]]
