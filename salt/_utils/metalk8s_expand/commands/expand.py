@@ -49,7 +49,7 @@ def plan(ctx: CommandContext, arguments: Mapping[str, Any]) -> Result:
         ctx.cluster, settings, request, options, ctx.clock, ctx.progress, preflight
     )
     command = build_expand_command(request, options, plan=preview.plan.digest[:SHORT_DIGEST_LENGTH])
-    return ctx.render(lambda _: render_plan(preview, command, options.verbose), preview.data)
+    return ctx.render(lambda _: render_plan(preview, command, options.verbose), preview.as_dict())
 
 
 def expand(ctx: CommandContext, arguments: Mapping[str, Any]) -> Result:
@@ -109,7 +109,7 @@ class Expand:
                 return render_confirmation(preview, options.verbose)
             return render_plan(preview, command, options.verbose, is_dry_run=True)
 
-        return Preview(preview.data, render, preview.error, has_work=not preview.plan.is_empty)
+        return Preview(preview.as_dict(), render, preview.error, has_work=not preview.plan.is_empty)
 
     def build_scope(self, ctx: CommandContext, settings: Settings) -> RunScope:
         selected = settings.select_nodes(self.request.selection.resolve(settings))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 from metalk8s_expand.cluster.config.arguments import parse_all
 from metalk8s_expand.cluster.config.settings import Settings
@@ -13,8 +13,8 @@ from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.exclusive_run import RunScope
 from metalk8s_expand.commands.expand import Expand
 from metalk8s_expand.commands.lifecycle import Preview, perform
-from metalk8s_expand.operations.expansion.planning.plan import ExpansionPreview, Plan, PreviewData
-from metalk8s_expand.operations.expansion.planning.preview import serialize_preview
+from metalk8s_expand.operations.expansion.planning.plan import ExpansionPreview, Plan
+from metalk8s_expand.operations.expansion.planning.preview import serialize_plan
 from metalk8s_expand.operations.expansion.request import ExpandOptions, ExpandRequest
 from metalk8s_expand.operations.preflight import hosts as preflight_hosts
 from metalk8s_expand.operations.preflight.findings import PreflightResult
@@ -67,22 +67,19 @@ class Prepare(Expand):
             plan = planner.plan_and_check(
                 cluster, snapshot, settings, request, options.plan, ctx.clock, errors.append
             )
-            data = serialize_preview(plan, settings, request, plan.warnings)
-            approvals.save(ctx.opts, plan.kind, data)
+            saved = serialize_plan(plan, settings, request)
+            approvals.save(ctx.opts, plan.kind, saved)
             checked: Plan = plan
             hosts = PreflightResult()
             if options.dry_run:
                 hosts = preflight_hosts.run_host_preflight(
                     cluster, plan.hosts_to_check, settings, ctx.clock, ctx.progress, snapshot
                 )
-                data["preflight"] = hosts.as_dict()
                 errors.append(None if options.skip_failed else hosts.error())
                 checked = planner.reject_former_nodes(plan, hosts.former_nodes)
                 errors.append(checked.rejection)
                 # The run compares the digest before it checks the hosts.
-                data = cast(PreviewData, {**data, **checked.as_dict(), "digest": plan.digest})
-                data["retcode"] = checked.retcode
+                saved = {**serialize_plan(checked, settings, request), "digest": plan.digest}
         error = next(filter(None, errors), None)
-        data["refusal"] = error.as_dict() if error else None
-        render = partial(render_plan, ExpansionPreview(checked, data, error, plan.warnings, hosts))
-        return Preview(data, render, error, has_work=bool(checked.waves))
+        preview = ExpansionPreview(checked, saved, error, plan.warnings, hosts, options.dry_run)
+        return Preview(preview.as_dict(), partial(render_plan, preview), error, bool(checked.waves))

@@ -9,9 +9,6 @@ from metalk8s_expand.cluster.workloads.loss_rules import Loss
 from metalk8s_expand.platform.kubernetes.objects import NodeObject
 from metalk8s_expand.platform.messages import Problem
 
-# The code of the follow-up for a Node whose volumes may be on an earlier host's disks.
-NEW_DISKS_CODE = "volumes-need-preparing"
-
 
 class Outcome(Enum):
     """What becomes of a departing node's name."""

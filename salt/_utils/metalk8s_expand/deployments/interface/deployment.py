@@ -160,7 +160,10 @@ class Installer:
         return None
 
     def find_follow_up(
-        self, cluster: ClusterContext, nodes_by_role: Mapping[str, Sequence[NodeSpec]]
+        self,
+        cluster: ClusterContext,
+        nodes_by_role: Mapping[str, Sequence[NodeSpec]],
+        keeps_disks: bool,
     ) -> list[FollowUpData]:
         """Return what is left to the operator now that these nodes have taken on these roles."""
         return []

@@ -184,7 +184,7 @@ def collect_follow_up(expansion: Expansion, plan: Plan) -> list[FollowUpData]:
         for node in nodes:
             for role in new_roles[node.name]:
                 nodes_by_role.setdefault(role, []).append(node)
-        tasks += installer.find_follow_up(cluster, nodes_by_role)
+        tasks += installer.find_follow_up(cluster, nodes_by_role, expansion.keeps_disks)
     for name in new_roles:
         expansion.run.journal.update(name, is_joining=False)
     return tasks

@@ -81,6 +81,8 @@ class Expansion(Operation):
     learners: dict[str, Learner] = field(default_factory=dict)
     # Whether a monitor reports on the Pod network, so that it can be verified.
     monitors_pod_network: bool = False
+    # Whether the node rejoins on the host that this run has wiped, which has kept its volumes.
+    keeps_disks: bool = False
 
     @classmethod
     def create(cls, run: RunContext, settings: Settings, options: ExpandOptions) -> Expansion:

@@ -306,7 +306,7 @@ class ReplacementPlan(BasePlan):
         return {
             **self.summarize(),
             "removal": self.removal.as_dict(),
-            "expansion": self.addition.data,
+            "expansion": self.addition.as_dict(),
             "warnings": serialize_texts(self.warnings),
             "warning_details": serialize_details(self.warnings),
             "refusal": self.rejection.as_dict() if self.rejection else None,

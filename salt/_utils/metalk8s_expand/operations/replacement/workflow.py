@@ -13,7 +13,6 @@ from typing import Any
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.deployments.cluster_wide import running_operations
-from metalk8s_expand.deployments.interface.departure import NEW_DISKS_CODE
 from metalk8s_expand.operations.expansion import deploy, installers
 from metalk8s_expand.operations.expansion import workflow as expansion_workflow
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan
@@ -166,11 +165,9 @@ def _add(
     adopt = partial(expansion_workflow.adopt_preview, run, settings, options, plan.addition)
     planned = retry_until(_build_wait(plan), adopt, run.clock)
     planned.expansion.snapshot = snapshot
-    result = expansion_workflow.execute_expansion(planned)
-    if plan.order is Order.REMOVE_FIRST and plan.request.keeps_name and plan.observed.keeps_host:
-        tasks = [task for task in result.details["follow_up"] if task["code"] != NEW_DISKS_CODE]
-        return result.with_details({"follow_up": tasks})
-    return result
+    is_same_host = plan.request.keeps_name and plan.observed.keeps_host
+    planned.expansion.keeps_disks = plan.order is Order.REMOVE_FIRST and is_same_host
+    return expansion_workflow.execute_expansion(planned)
 
 
 def _remove(run: RunContext, settings: Settings, plan: ReplacementPlan) -> OperationResult:

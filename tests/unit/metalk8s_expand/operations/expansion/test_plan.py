@@ -196,7 +196,7 @@ def test_plan_of_deployed_nodes_is_empty() -> None:
 
 def shown(plan: Plan, width: int = 200) -> str:
     """Return the text of a plan, by default in a terminal so wide that no line wraps."""
-    preview = ExpansionPreview(plan, plan.as_dict(), None, (), PreflightResult())
+    preview = ExpansionPreview(plan, plan.as_dict(), None, (), PreflightResult(), False)
     return render_text(render_plan(preview, build_command("expand", plan=plan.digest)), width)
 
 

@@ -42,6 +42,7 @@ from metalk8s_expand.platform.messages import (
     Text,
     build_command,
     serialize_commands,
+    serialize_details,
     serialize_texts,
     to_problem,
 )
@@ -701,12 +702,23 @@ class ExpansionPreview:
     """What ``expand`` would do if it were run now."""
 
     plan: Plan
-    # The plan with its warnings and check results, as it is returned to the caller.
-    data: PreviewData
+    # The plan and its request, as they are stored for an approval.
+    saved: PreviewData
     # The first error that would stop the run from starting.
     error: ExpandError | None
     warnings: Sequence[Problem]
     hosts: PreflightResult
+    has_checked_hosts: bool
+
+    def as_dict(self) -> PreviewData:
+        data = self.saved.copy()
+        data["warnings"] = serialize_texts(self.warnings)
+        data["warning_details"] = serialize_details(self.warnings)
+        if self.has_checked_hosts:
+            data["preflight"] = self.hosts.as_dict()
+        data["refusal"] = self.error.as_dict() if self.error else None
+        data["retcode"] = self.error.retcode if self.error else self.plan.retcode
+        return data
 
 
 # A function that returns the part of a plan to run.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple, cast
@@ -36,7 +36,7 @@ from metalk8s_expand.operations.preflight import hosts as preflight_hosts
 from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.messages import Problem, serialize_details, serialize_texts
+from metalk8s_expand.platform.messages import Problem
 from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.reader import describe_removals, read_journal
@@ -129,9 +129,9 @@ def preview_expansion(
             warnings += unverified_hosts.predict_rejections(
                 cluster.opts, settings, plan.hosts_to_check, is_declared=not request.overrides
             )
-        data = serialize_preview(plan, settings, request, warnings)
+        saved = serialize_plan(plan, settings, request)
         if save:
-            approvals.save(cluster.opts, plan.kind, data)
+            approvals.save(cluster.opts, plan.kind, saved)
         if adds_etcd_member(plan):
             errors.append(predict_failure(settings.etcd_snapshot, snapshot.members or ()))
         hosts = PreflightResult()
@@ -139,23 +139,15 @@ def preview_expansion(
             hosts = preflight_hosts.run_host_preflight(
                 cluster, plan.hosts_to_check, settings, clock, progress, snapshot
             )
-            data["preflight"] = hosts.as_dict()
             if not options.skip_failed:
                 errors.append(hosts.error())
 
-    first_error = next(filter(None, errors), None)
-    data["refusal"] = first_error.as_dict() if first_error else None
-    data["retcode"] = first_error.retcode if first_error else plan.retcode
-    return ExpansionPreview(plan, data, first_error, warnings, hosts)
+    error = next(filter(None, errors), None)
+    return ExpansionPreview(plan, saved, error, warnings, hosts, has_checked_hosts=preflight)
 
 
-def serialize_preview(
-    plan: Plan, settings: Settings, request: ExpandRequest, warnings: Sequence[Problem]
-) -> PreviewData:
-    data = cast(PreviewData, {**plan.as_dict(), **request.to_saved(settings, plan.names)})
-    data["warnings"] = serialize_texts(warnings)
-    data["warning_details"] = serialize_details(warnings)
-    return data
+def serialize_plan(plan: Plan, settings: Settings, request: ExpandRequest) -> PreviewData:
+    return cast(PreviewData, {**plan.as_dict(), **request.to_saved(settings, plan.names)})
 
 
 def select_nodes(
