@@ -32,6 +32,10 @@ _JOIN_CGROUPS_SCRIPT = (
     'count=$1; shift; while [ "$count" -gt 0 ]; do echo $$ >"$1"; shift; count=$((count-1)); done;'
     ' exec "$@"'
 )
+# systemd-nspawn exits with 133 if its host reboots. The arguments are the lab's program, the host,
+# and the command that runs it.
+_REBOOT_SCRIPT = 'lab=$1 host=$2; shift 2; "$@"; [ $? != 133 ] || exec "$lab" start "$host"'
+_LAB_PROGRAM = Path(__file__).resolve().parents[2] / "lab"
 
 
 def find_init_pid(name: str) -> int | None:
@@ -72,10 +76,11 @@ def launch(settings: Settings, host: Host, system: Path, binds: Sequence[str] = 
     root = disk.mount_root(settings, host.name, system)
     procs_files = cgroups.create(host.name)
     nspawn = _build_nspawn_command(settings, host, root, binds)
+    supervisor = ["/bin/sh", "-c", _REBOOT_SCRIPT, "host", str(_LAB_PROGRAM), host.name]
     settings.logs.mkdir(parents=True, exist_ok=True)
     with (settings.logs / f"{host.name}.log").open("ab") as log:
         subprocess.Popen(
-            _wrap_in_cgroups(nspawn, procs_files),
+            [*supervisor, *_wrap_in_cgroups(nspawn, procs_files)],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
