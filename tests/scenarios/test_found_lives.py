@@ -360,3 +360,19 @@ def test_key_of_a_returned_host_is_in_the_way_of_its_successor(tmp_path):
     [problem] = error["problem_details"]
     assert problem["commands"] == ["salt-key --delete cp-1"]
     assert_recovers(operator, command)
+
+
+def test_replacement_does_not_advise_repairing_the_minion_of_its_old_node(operator, cluster):
+    cluster.stop("cp-1", MINION)
+    cluster.workloads.protect("cp-1")
+    cluster.declare("cp-9")
+
+    assert operator.run("replace_node cp-1 new=cp-9 drain_timeout_s=20").exit_code == 7
+
+
+def test_master_is_removed_beside_a_master_without_a_minion_key(operator, cluster):
+    cluster.add("cp-3")
+    cluster.keys.delete("cp-1")
+    cluster.forget_events()
+
+    assert operator.run("remove_node cp-2").exit_code == 0

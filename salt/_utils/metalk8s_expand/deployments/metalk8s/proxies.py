@@ -280,6 +280,8 @@ def _list_ready_api_servers(
         if name not in failed
         and releases.IN_PROGRESS_ANNOTATION not in get_annotations(node_obj)
         and (name in verified or get_internal_ip(node_obj) in ready_addresses)
+        # MetalK8s lists the servers from the mine, which a minion without a key cannot update.
+        and cluster.keys().is_accepted(name)
     }
     return _list_api_servers(usable)
 

@@ -214,7 +214,11 @@ def check_ca_minion(
 
 
 def describe_unresponsive_minions(
-    cluster: ClusterContext, snapshot: ClusterSnapshot, settings: Settings, plan: Plan
+    cluster: ClusterContext,
+    snapshot: ClusterSnapshot,
+    settings: Settings,
+    plan: Plan,
+    replaced: str,
 ) -> list[Problem]:
     """Warn about the minions that delay a deployment's jobs for all minions, or reject them."""
     if not plan.deploying:
@@ -246,7 +250,7 @@ def describe_unresponsive_minions(
         impact += f", but the deployment of each node waits {delay_s} s or more for them"
     prepared = prepared_hosts.read(cluster, snapshot.nodes, unresponsive)
     # The usual advice, to run expand, would add a prepared host, or cancel a removal.
-    others = [name for name in unresponsive if name not in {*prepared, *plan.removals}]
+    others = [name for name in unresponsive if name not in {*prepared, *plan.removals, replaced}]
     advice = _list_hints(settings, others, snapshot.nodes) if others else []
     if prepared:
         hosts = ",".join(list(prepared)[:MAX_MINIONS_PER_HINT])
