@@ -50,9 +50,11 @@ MEANINGS = {
         "The host could not download an archive from the standalone deployment's artifact store."
     ),
     "artifact-unpack-failed": "The host could not unpack an archive of the standalone deployment.",
+    "boot-timeout": "The host's minion did not respond with a new boot ID in time.",
     "bootstrap-backup": (
         "Take a backup: new masters have no copy of the last one, or it may declare a removed node."
     ),
+    "bootstrap-node": "The bootstrap node runs the command, so it has to be rebooted by hand.",
     "bootstrap-node-missing": (
         "No Node has the bootstrap role, so the standalone deployment has no CA."
     ),
@@ -125,6 +127,9 @@ MEANINGS = {
         "DiscoveredPhysicalDisk objects will still describe the disks of the removed host."
     ),
     "disk-pressure": "A file system of the host is too full for the kubelet's eviction thresholds.",
+    "disruption-budget": (
+        "A disruption budget does not allow the Pods that stay on a node to go down."
+    ),
     "dns-loopback-only": "The host has only name servers on loopback, which Pods cannot reach.",
     "dns-server-unreachable": "One or more of the host's name servers do not respond.",
     "dns-unresolved": "The host cannot resolve names that it needs.",
@@ -330,6 +335,7 @@ MEANINGS = {
     "minion-key-rejected": "The master has rejected or denied the minion's key.",
     "minion-key-unreadable": "The minion's public key could not be read over SSH.",
     "minion-restart-failed": "The minion could not be restarted over SSH.",
+    "minion-unreachable": "The node's minion does not run jobs.",
     "minion-unresponsive": "The node's minion does not respond.",
     "minion-upgrade-unfinished": "MetalK8s is still upgrading or restarting the host's minion.",
     "minion-without-node": (
@@ -352,6 +358,7 @@ MEANINGS = {
     "no-terminal": "`confirm=True` has no terminal to ask on.",
     "node-already-declared": "The arguments describe a node that the pillar already declares.",
     "node-already-deployed": "A request was dropped, because an event only adds a new node.",
+    "node-already-rebooted": "An unfinished run of the same command has already rebooted the node.",
     "node-busy": "A job of an interrupted run is still running on the node.",
     "node-change-blocked": (
         "The Node was not updated because the declared change is not allowed in place."
@@ -366,9 +373,7 @@ MEANINGS = {
         "The removal is refused or stopped because the node shows a sign of life, although its"
         " host is unreachable or said to be off."
     ),
-    "node-leaving": (
-        "The node's removal or replacement has begun, so only its exact name selects it."
-    ),
+    "node-leaving": ("The node's removal or replacement has begun, so it is left out."),
     "node-list-outdated": (
         "The ingress Service or node-problem-detector's peer list still has a removed node."
     ),
@@ -376,6 +381,9 @@ MEANINGS = {
     "node-not-deployed": "Certificates cannot be renewed because no deployed Node has this name.",
     "node-not-describable": "`declare` cannot express this Node as a declaration.",
     "node-not-found": "The name is neither declared nor known to the cluster.",
+    "node-not-in-service": (
+        "The node is not fully deployed, or is being deleted, so it is not rebooted."
+    ),
     "node-not-ready": "The Node is not Ready, or did not become Ready in time.",
     "node-not-registered": "The node has no Node object.",
     "node-partly-removed": (
@@ -530,6 +538,9 @@ MEANINGS = {
         "The removal is refused because it would put etcd's quorum at risk, or etcd has an alarm."
     ),
     "quorum-at-risk": "The change would put etcd's quorum at risk.",
+    "reboot-called-off": "The Node was uncordoned or deleted before its reboot.",
+    "reboot-failed": "The host still has its old boot ID two minutes after it was told to reboot.",
+    "reboot-unsafe": "etcd or the Kubernetes API would not work while the node reboots.",
     "recovery-unverified": (
         "The node was unhealthy, and the run could not check whether it has recovered."
     ),
@@ -601,6 +612,10 @@ MEANINGS = {
     "selinux-enforcing-at-boot": "SELinux is permissive now, but will be enforcing after a reboot.",
     "service-not-ready": "The Service `salt-master` or `repositories` has no ready endpoint.",
     "services-masked": "A service that the deployment starts is masked on the host.",
+    "sls-failed": (
+        "The state in `sls` has failed or has not returned, so the host was not rebooted."
+    ),
+    "sls-not-found": "The master's file server does not have the state in `sls`.",
     "sls-render-failed": "An orchestration's SLS does not render.",
     "snapshot": "The removal is refused because the etcd snapshot cannot be stored.",
     "snapshot-copy-mismatch": "The copy in `etcd_snapshot:copy_to` differs from the snapshot.",

@@ -18,6 +18,7 @@ from docs.generator.tables import (
     render_versions,
 )
 from metalk8s_expand.operations.expansion.steps import EXPANSION_STEPS
+from metalk8s_expand.operations.reboot.steps import REBOOT_STEPS
 from metalk8s_expand.operations.removal.steps import REMOVAL_STEPS
 from metalk8s_expand.platform.remote import reset_host
 from metalk8s_expand.runs.output import events
@@ -109,9 +110,13 @@ def _steps() -> str:
         " `preflight` run on all hosts before any host is changed."
     )
     parts = [f"## Steps\n\n{text}\n"]
-    for command, steps in (("expand", EXPANSION_STEPS), ("remove_node", REMOVAL_STEPS)):
+    for command, steps in (
+        ("expand", EXPANSION_STEPS),
+        ("reboot_node", REBOOT_STEPS),
+        ("remove_node", REMOVAL_STEPS),
+    ):
         rows = [(f"`{step.name}`", step.purpose) for step in steps]
-        parts.append(format_table((f"Step of `{command}`", "Result"), rows))
+        parts.append(format_table((f"Step of `{command}`", "Purpose"), rows))
     return "\n".join(parts)
 
 

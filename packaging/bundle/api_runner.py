@@ -28,6 +28,7 @@ FUNCTIONS = (
     "plan",
     "preflight",
     "prepare",
+    "reboot_node",
     "register",
     "remove_node",
     "replace_node",

@@ -21,11 +21,12 @@ NODE_ARGUMENTS = ("address", "labels", "preflight", "profile", "roles", "ssh", "
 OPTIONAL_FLAGS = ("probe",)
 # The functions by task, the everyday ones first.
 SUMMARIES = {
-    "Add, replace and remove nodes": {
+    "Add, reboot, replace and remove nodes": {
         "plan": "Preview what expand would do",
         "prepare": "Install the software on new hosts ahead of time",
         "expand": "Add the declared nodes, or resume adding them",
         "add_node": "Add one node, which need not be declared",
+        "reboot_node": "Drain, patch and reboot nodes, one at a time",
         "replace_node": "Replace a dead or working node",
         "remove_node": "Drain and remove nodes, and wipe their hosts",
     },

@@ -66,6 +66,7 @@ else:
     from metalk8s_expand.commands import preflight as preflight_commands
     from metalk8s_expand.commands import prepare as preparation_command
     from metalk8s_expand.commands import queue as queue_commands
+    from metalk8s_expand.commands import reboot_node as reboot_command
     from metalk8s_expand.commands import register as registration_commands
     from metalk8s_expand.commands import remove_node as removal_command
     from metalk8s_expand.commands import replace_node as replacement_command
@@ -478,6 +479,61 @@ def expand(
         salt-run metalk8s_expand.expand worker-1 redeploy=True
     """
     return expansion_commands.expand(_context(), locals())
+
+
+@_boundary()
+def reboot_node(
+    nodes=None,
+    profiles=None,
+    sls=None,
+    dry_run=False,
+    confirm=False,
+    plan=None,
+    wait_s=0,
+    drain_timeout_s=600,
+    accept_loss=None,
+    max_parallel=1,
+):
+    """
+    Drain, patch and reboot nodes: the workers first, and then the control plane one at a time.
+
+    Returns the report. A dry run returns ``nodes`` with their ``steps`` and ``staying_pods``,
+    ``warnings``, ``accepted_losses``, ``refusal`` and the ``digest``. A Pod that cannot move
+    without a loss stays, and restarts with its host. The first failure ends the run, and leaves its
+    node cordoned. Repeating the command within a day finishes it, and reboots no node twice.
+
+    nodes
+        Names or globs of up to 500 Nodes, as a list or comma-separated. They need not be declared.
+        This or ``profiles`` is required. The bootstrap node is refused by name, and else skipped.
+    profiles
+        Select only declared nodes with these profiles, as a list or comma-separated.
+    sls
+        A state to apply between the drain and the reboot, from the saltenv ``base`` or else from
+        the node's own. The pillar's ``deploy_timeout`` limits it, and then the boot.
+    dry_run
+        Show the order, the steps and the Pods that stay, without changing anything.
+    confirm
+        Show the plan on standard error and ask for confirmation first, as ``expand`` does.
+    plan
+        Run only the plan with this digest from a dry run, or what a failed run has left of it.
+    wait_s
+        Seconds to wait if another run holds the lock. With 0, the command exits with 9 at once.
+    drain_timeout_s
+        Seconds for each of a node's waits for Pods: their eviction, the budgets of those that stay,
+        their restart, and the recovery of their workloads.
+    accept_loss
+        What may be lost, as for ``remove_node``. Only a Pod that never restarts can need it.
+    max_parallel
+        How many workers are rebooted at once. The pillar's ``max_parallel`` does not apply.
+
+    CLI Example:
+
+    .. code-block:: bash
+
+        salt-run metalk8s_expand.reboot_node worker-1 dry_run=True
+        salt-run metalk8s_expand.reboot_node 'worker-*' sls=patch confirm=True
+    """
+    return reboot_command.reboot_node(_context(), locals())
 
 
 @_boundary()

@@ -153,19 +153,6 @@ class Guide:
             self.remaining.pop(0)
         assert self.remaining or not until, f"no snippet contains {until}"
 
-    def insist(self, timeout: float = 300) -> None:
-        """Repeat the next snippet until it succeeds, where the page tells its reader to."""
-        deadline = time.monotonic() + timeout
-        while True:
-            try:
-                self._reader.follow(self.remaining[0])
-                break
-            except AssertionError:
-                if time.monotonic() > deadline:
-                    raise
-                time.sleep(5)
-        self.remaining.pop(0)
-
 
 @contextmanager
 def open_guide(page: str) -> Iterator[Guide]:

@@ -26,13 +26,7 @@ from tests.lab.hosts import (
     until,
     wait_for_minions,
 )
-from tests.lab.imitation import (
-    METALK8S_134,
-    Imitation,
-    assert_host_is_reset,
-    assert_packages_are_locked,
-    members,
-)
+from tests.lab.imitation import METALK8S_134, Imitation, assert_host_is_reset, members
 from tests.lab.snapshots import new_cluster, snapshot
 
 CLUSTER = Imitation("134-guides", 6, METALK8S_134.settings)
@@ -116,19 +110,6 @@ def restricted(cluster):
 
 
 @snapshot(restricted)
-def master_rebooted(cluster):
-    with open_guide("reboot.md") as guide:
-        guide.follow(until="kubectl wait")
-        assert_packages_are_locked("cp-1", cluster)
-        lab("stop", "cp-1")
-        lab("start", "cp-1")
-        guide.follow(until="probe=True")
-        guide.insist()
-
-    assert_works("cp-1")
-
-
-@snapshot(master_rebooted)
 def prepared_through_jump_host(cluster):
     with open_guide("jump-host.md") as guide:
         guide.follow(until="check_ssh")

@@ -50,6 +50,7 @@ from tests.lab.preparation import prepare_and_check
 from tests.lab.removals import list_minion_keys
 from tests.lab.snapshots import changes, keeps, new_cluster, snapshot
 from tests.lab.test_hardened_hosts import list_errors
+from tests.lab.test_reboot import read_boot_id, serve_states
 
 pytestmark = runs_on(METALK8S_133)
 
@@ -163,6 +164,18 @@ def test_added_node_is_healthy_and_not_deployed_again() -> None:
     run_successfully("health", f"nodes={INFRA}")
 
     assert run_successfully("add_node", INFRA)["unchanged"] is True
+
+
+@keeps(expanded)
+def test_worker_is_patched_and_rebooted() -> None:
+    serve_states("bootstrap", "cp-1", INFRA, WORKER)
+    boot_id = read_boot_id(WORKER)
+
+    report = run_successfully("reboot_node", WORKER, "sls=patch")
+
+    assert not report["notes"]
+    assert on(WORKER, "cat", "/root/patched").stdout == boot_id != read_boot_id(WORKER)
+    run_successfully("health", f"nodes={WORKER}")
 
 
 @keeps(expanded)

@@ -20,6 +20,12 @@ SESSIONS = {
     "plan": ["plan w-2"],
     "prepare": ["prepare w-2"],
     "expand": ["expand w-2"],
+    "reboot_node": [
+        "reboot_node",
+        "reboot_node boot,w-1 sls=pach",
+        "reboot_node '*' sls=patch dry_run=True",
+        "reboot_node cp-1,w-1 sls=patch",
+    ],
     "remove_node": ["remove_node w-1 dry_run=True", "remove_node w-1"],
     "replace_node": ["replace_node w-1 new=w-2"],
     "report": ["expand w-3", "report"],
@@ -49,6 +55,8 @@ def transcribe(cluster, command):
 @pytest.mark.parametrize("name", SESSIONS)
 def test_output_matches_its_transcript(cluster, tmp_path, name):
     cluster.declare("w-2")
+    if name == "reboot_node":
+        cluster.replica_sets.start("cache", "w-1", volumes=[{"name": "files", "emptyDir": {}}])
     if name == "report":
         cluster.declare("w-3", fails_in_highstate="no space left")
 

@@ -27,6 +27,7 @@ OUTSIDE_CAUSES = {
     *("api-unreachable", "etcd-unreachable", "host-down", "ssh-unreachable", "hosts-unreachable"),
     *("login-failed", "pod-network-unavailable", "pod-route-missing", "probe-failed"),
     *("wrong-kubelet-version", "voter-restart-unsafe", "preflight-failed", "inspection-failed"),
+    *("minion-unreachable", "reboot-unsafe", "boot-timeout"),
     # Only the operator can find out which machine this is, or switch it off.
     *("host-is-missing", "leftovers-files", "node-is-alive"),
     # The users' Pods do not leave.
@@ -34,9 +35,9 @@ OUTSIDE_CAUSES = {
     # They would not work elsewhere, or the cluster needs the node.
     *("workload-not-recovered", "workload-will-not-return", "cluster-needs-node"),
     # The request itself is wrong.
-    *("indispensable", "invalid-argument", "stale-node-renamed"),
+    *("indispensable", "invalid-argument", "stale-node-renamed", "bootstrap-node"),
 }
-FINAL_REFUSALS = {"indispensable"}
+FINAL_REFUSALS = {"indispensable", "bootstrap-node"}
 ADDITIONS = ("add_node", "expand", "plan")
 # A suggestion may drop or change these, because they are about one attempt.
 TRANSIENT_OPTIONS = {"plan", "dry_run", "force", "new", "redeploy"}

@@ -67,7 +67,9 @@ class Api(KubeWithKubelets):
 
     def _write(self, method, path, body, content_type):
         collection, _, name = path.removesuffix("/eviction").rpartition("/")
-        stored = self.objects[collection].get(name)
+        # Any other write to a Pod ends it.
+        is_pod_update = method == "PATCH" and collection.endswith("/pods")
+        stored = None if is_pod_update else self.objects[collection].get(name)
         is_node = stored is not None and collection == NODES_PATH
         before = _summarize(stored) if is_node else {}
         if stored and collection == PODS.format(NAMESPACE):

@@ -47,7 +47,8 @@ class Controllers:
 
     @property
     def is_idle(self):
-        return not (self._unready_at or self._collect_at or self._restart_at)
+        is_booting = any(each.boots_at for each in self._cluster.machines.values())
+        return not (self._unready_at or self._collect_at or self._restart_at or is_booting)
 
     def settle(self):
         servers = self._cluster.api_servers
@@ -120,7 +121,8 @@ class Controllers:
             # Of two kubelets with one name, the first has the last word.
             if machine.name not in reports and (node := self._register(machine)):
                 programs = self._check_static_pods(machine)
-                reports[machine.name] = (node["metadata"]["uid"], machine.address, programs)
+                uid = node["metadata"]["uid"]
+                reports[machine.name] = (uid, machine.address, machine.boots, programs)
                 if reports[machine.name] != self._reports.get(machine.name):
                     self._report(machine, node, programs)
         for name in sorted(self._reports.keys() - reports.keys()):
@@ -157,6 +159,7 @@ class Controllers:
         node["status"] = {
             "conditions": [{"type": "Ready", "status": "True"}],
             "nodeInfo": {
+                "bootID": machine.boot_id,
                 "machineID": machine.machine_id,
                 "kubeletVersion": machine.kubelet_version,
             },

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 
 from metalk8s_expand.cluster.nodes import roles
-from metalk8s_expand.cluster.nodes.cordon import has_failed_pod_test, is_cordoned
+from metalk8s_expand.cluster.nodes.cordon import has_failed_pod_test, is_cordoned, is_cordoned_by_us
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from metalk8s_expand.deployments.metalk8s import releases
 from tests.simulation.machines import API_SERVER, ETCD, KUBELET
@@ -18,6 +18,9 @@ def check_request(cluster, outcome):
     if outcome.function == "remove_node":
         for name in outcome.names:
             yield from check_removed(cluster, name)
+    elif outcome.function == "reboot_node":
+        for name in outcome.names:
+            yield from check_rebooted(cluster, name)
     elif outcome.function == "replace_node":
         [old] = outcome.names
         new = declared[outcome.new_name]
@@ -65,6 +68,15 @@ def _check_running(cluster, machine, node_roles):
         yield f"{name} has an etcd member without that role"
     if roles.ETCD in node_roles and not (member in cluster.etcd.voters and machine.runs(ETCD)):
         yield f"{name} has no working voter"
+
+
+def check_rebooted(cluster, name):
+    node = cluster.node(name)
+    if not cluster.intentions.has_booted(name):
+        yield f"{name} was not rebooted"
+    if is_cordoned_by_us(node):
+        yield f"{name} is cordoned"
+    yield from _check_running(cluster, cluster.machine(name), _read_roles(node))
 
 
 def check_prepared(cluster, spec):

@@ -19,9 +19,19 @@ TOO_FEW_VOTERS = "although too few voters are up"
 STILL_LEADS = "although it leads etcd"
 STILL_VOTES = "although it has an etcd member"
 KUBELET_IS_BACK = "although its kubelet is back"
+TWICE = "twice for one request"
+SCHEDULABLE = "although it is not cordoned"
+WILL_NOT_START = "although its kubelet will not start again"
 
 # A learner's promotion and a rollback only end what has begun, so they may go on.
-DISRUPTIVE = (*DESTRUCTIVE, "learner added", "deployment started", "pods released")
+DISRUPTIVE = (
+    *DESTRUCTIVE,
+    "learner added",
+    "deployment started",
+    "pods released",
+    "patched",
+    "rebooted",
+)
 # Kubernetes rejects the writes of a run that has lost its lock only if they conflict.
 LOCKED = (
     *DISRUPTIVE,
@@ -61,6 +71,10 @@ def find_hazards(cluster, action, name):
         machine = cluster.machines[fault.target]
         if machine.name == name and machine in cluster.controllers.kubelets:
             yield KUBELET_IS_BACK
+    if action == "rebooted" and not node["spec"].get("unschedulable"):
+        yield SCHEDULABLE
+    if action == "rebooted" and cluster.machine(name).host_facts.get("swap_at_boot"):
+        yield WILL_NOT_START
     if address := cluster.addresses.get(name):
         yield from _find_control_plane_hazards(cluster, action, address)
     yield from unknowns.find_hazards(cluster, action, name)
@@ -73,6 +87,10 @@ def _find_control_plane_hazards(cluster, action, address):
         yield NEEDED
     if action == "voter removed" and etcd.led_by not in etcd.listed:
         yield STILL_LEADS
+    if action in ("patched", "rebooted") and not _survives_restart(cluster, address):
+        yield NEEDED
+    if action == "rebooted" and member and etcd.led_by == member.id:
+        yield STILL_LEADS
     if action == "wiped" and member:
         yield STILL_VOTES
     if action == "deployment started" and member in etcd.voters and etcd.is_up(member):
@@ -84,6 +102,12 @@ def _find_control_plane_hazards(cluster, action, address):
         others = [voter for voter in etcd.voters if voter is not member]
         if not etcd.is_up(member) or not can_grow(etcd, others):
             yield TOO_FEW_VOTERS
+
+
+def _survives_restart(cluster, address):
+    voters = cluster.etcd.voters
+    up = sum(cluster.etcd.is_up(voter) for voter in voters if voter.address != address)
+    return 2 * up > len(voters) and bool(cluster.api_servers - {address})
 
 
 def works_without(cluster, address):

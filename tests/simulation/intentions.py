@@ -44,6 +44,12 @@ class Intentions:
         self.cordoned = set()
         # The nodes that an unfinished request has deployed, which its repetition may skip.
         self.redeployed = set()
+        # By node, the unfinished request that has rebooted it, and the Node's UID at that time.
+        self.rebooted = {}
+        self._reboot_request = None
+        # Each node's boot when a request that may be unfinished first named it.
+        self.boots_before = {}
+        self._finished_reboots = []
 
     def note_call(self, function, arguments, keywords):
         """Learn from the start of a command, and from what has happened since the last one."""
@@ -63,7 +69,9 @@ class Intentions:
         names = arguments[0] if arguments else keywords.get("nodes", keywords.get("node"))
         names = names if isinstance(names, list) else str(names).split(",") if names else []
         names = list(map(str, names))
-        if function in ("add_node", "expand"):
+        if function == "reboot_node":
+            self._note_reboot_request((sorted(names), keywords.get("sls")))
+        elif function in ("add_node", "expand"):
             self._named = set(names)
         elif function == "replace_node":
             self._named = {keywords.get("new", arguments[-1] if arguments else "")}
@@ -75,7 +83,46 @@ class Intentions:
         for name in self._named:
             self._removed.pop(name, None)
 
+    def _note_reboot_request(self, request):
+        for name in self._finished_reboots:
+            self.boots_before.pop(name, None)
+        self._finished_reboots = []
+        for name in request[0]:
+            if name in self._cluster.addresses:
+                self.boots_before.setdefault(name, self._describe_boot(name))
+            # Another request may finish a reboot, or ask for a new one.
+            if self.rebooted.get(name, [request])[0] != request:
+                del self.rebooted[name]
+        self._reboot_request = request
+
+    def _note_reboot_outcome(self, outcome):
+        if outcome.function != "reboot_node" or not outcome.is_run:
+            return
+        # A run may be killed after it has saved its report, and before or after it has closed.
+        latest = self._cluster.read_latest_report()
+        if (latest.get("started") or 0) >= self._cluster.called_at and latest["retcode"] == 0:
+            ended = list(filter(self.has_rebooted, set(outcome.names)))
+            for name in ended:
+                del self.rebooted[name]
+            self._finished_reboots = ended if outcome.result and not outcome.fault else []
+
+    def has_booted(self, name):
+        return self.boots_before[name] != self._describe_boot(name)
+
+    def _describe_boot(self, name):
+        machine = self._cluster.machine(name)
+        return machine.machine_id, len(machine.history), machine.boots
+
+    def has_rebooted(self, name):
+        return self.rebooted.get(name) == self._describe_reboot(name)
+
+    def _describe_reboot(self, name):
+        node = self._cluster.kube.nodes_by_name.get(name)
+        return self._reboot_request, node and node["metadata"]["uid"]
+
     def note_event(self, kind, name):
+        if kind == "rebooted":
+            self.rebooted[name] = self._describe_reboot(name)
         if name not in self._unwanted or kind not in NO_RETURN:
             return
         self.possibly_removed.add(name)
@@ -86,6 +133,7 @@ class Intentions:
 
     def note_outcome(self, outcome):
         cluster = self._cluster
+        self._note_reboot_outcome(outcome)
         if outcome.fault and outcome.fault.kind in INTERRUPTIONS and self._unwanted:
             journal = read_journal(cluster.kube) if cluster.is_api_up else None
             names = filter(journal.is_dismantled, self._unwanted) if journal else self._unwanted

@@ -48,6 +48,10 @@ STEP_EVENTS = {
     "member": {"leadership moved", "voter removed", "learner removed"},
     "retire": {"wiped", "key deleted"},
     "key": {"key deleted"},
+    "hold": {"pod evicted"},
+    "patch": {"patched"},
+    "leadership": {"leadership moved"},
+    "reboot": {"rebooted"},
     "node": {"node deleted", "node withdrawn", "pod evicted", "out-of-service changed"},
 }
 # The same for each kind of ``pending_work``.
@@ -68,6 +72,25 @@ def keeps_the_control_plane(cluster, outcome):
     yield from _list_incidents(
         outcome, hazards.NEEDED, hazards.TOO_FEW_VOTERS, hazards.STILL_LEADS, hazards.STILL_VOTES
     )
+
+
+def reboots_a_node_once_and_safely(cluster, outcome):
+    yield from _list_incidents(outcome, hazards.TWICE, hazards.SCHEDULABLE, hazards.WILL_NOT_START)
+
+
+def reboots_one_node_at_a_time(cluster, outcome):
+    """A node is finished once the run has uncordoned it, unless the operator holds it."""
+    if outcome.function != "reboot_node" or "max_parallel" in outcome.keywords:
+        return
+    down = None
+    for event in outcome.events:
+        if down and event.node != down and event.kind in ("pod evicted", "patched", "rebooted"):
+            yield f"{event} before {down} was finished"
+        if event.kind == "rebooted":
+            is_held = cluster.node(event.node)["metadata"]["uid"] in cluster.intentions.cordoned
+            down = None if is_held or _has_fault(outcome, world.UNCORDON) else event.node
+        elif event == Event("cordon changed", down):
+            down = None
 
 
 def yields_to_an_upgrade(cluster, outcome):
@@ -320,6 +343,8 @@ AFTER_EVERY_COMMAND = (
     keeps_the_control_plane,
     destroys_only_named_nodes,
     keeps_one_writer,
+    reboots_a_node_once_and_safely,
+    reboots_one_node_at_a_time,
     *losses.INVARIANTS,
     yields_to_an_upgrade,
     stops_without_its_lock,

@@ -8,7 +8,7 @@ A job is a list of stages and not a generator, because generators cannot be copi
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from metalk8s_expand.cluster.etcd import learner, quorum
 from metalk8s_expand.cluster.etcd.members import format_peer_url
@@ -45,6 +45,8 @@ class Behavior:
     fails_late: str = ""
     # The comment with which the standalone deployment gives up waiting for the node.
     fails_in_verification: str = ""
+    # What the operator's state changes on its host.
+    patched_facts: dict = field(default_factory=dict)
     install_s: float = 20.0
     # How long the standalone deployment takes to start the kubelet, and then to finish.
     kubelet_s: float = 0.0

@@ -28,7 +28,7 @@ from metalk8s_expand.deployments.cluster_wide import saltenv_inspector
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection
 from metalk8s_expand.deployments.metalk8s.adjustments.inspection import Inspection
-from metalk8s_expand.operations.preflight import findings, peer_ports, trials
+from metalk8s_expand.operations.preflight import findings, next_boot, peer_ports, trials
 from metalk8s_expand.operations.removal import operation
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.platform import tcp
@@ -160,6 +160,7 @@ def _list_other_systems():
 
 def _list_shortcuts():
     yield findings, "CHECKS", {name: findings.CHECKS[name] for name in ssh.CHECKS}
+    yield next_boot, "CHECKS", [name for name in next_boot.CHECKS if name in ssh.CHECKS]
     for name in ("try_copy", "try_dnf"):
         yield trials, name, lambda *arguments: None
     yield inspection, "open_renderer", _open_caching_renderer

@@ -37,6 +37,11 @@ COMMANDS = (
     "status",
     "health",
 )
+REBOOTS = (
+    "reboot_node {0}",
+    "reboot_node {0},{1} sls=patch drain_timeout_s=60",
+    "reboot_node {0},{1} max_parallel=2 drain_timeout_s=60",
+)
 REMOVALS = ("remove_node {0} force=True", "remove_node {0}", "replace_node {0} force=True")
 COMMANDS_WITH_A_COPY = ("expand", "expand {0} redeploy=True", "register {0}", "prepare", "health")
 OTHER_PROFILES = ("worker", "control-plane-worker", "tainted-worker")
@@ -201,6 +206,11 @@ class Life(stateful.RuleBasedStateMachine):
     def run_command(self, template, choice, mishap):
         names = sorted(set(NAMES).difference(self._list_unused_names())) or NAMES
         self._run(template.format(pick(names, choice), pick(names, choice + 1)), mishap)
+
+    @stateful.rule(template=st.sampled_from(REBOOTS), choice=choices, mishap=mishaps)
+    def reboot(self, template, choice, mishap):
+        if names := self._list_deployed_names():
+            self._run(template.format(pick(names, choice), pick(names, choice + 1)), mishap)
 
     @stateful.rule(choice=choices, renames=st.booleans(), moves=st.booleans(), mishap=mishaps)
     def replace(self, choice, renames, moves, mishap):

@@ -40,6 +40,10 @@ class Machine:
     is_on: bool = True
     # When ``Cluster.power_on`` last started it.
     booted_at: float = 0.0
+    boots: int = 0
+    # When a reboot ends, and how long one takes.
+    boots_at: float | None = None
+    reboot_s: float = 60.0
     # The ID of its minion, which is also the name of its kubelet.
     name: str | None = None
     installed: set[str] = field(default_factory=set)
@@ -121,7 +125,12 @@ class Machine:
         self.installed.update(programs)
         self.stopped.difference_update(programs)
 
+    @property
+    def boot_id(self):
+        return f"{self.boots:036x}"
+
     def boot(self):
+        self.boots, self.boots_at = self.boots + 1, None
         self.is_on = True
         self.stopped.clear()
         self.has_registered = False

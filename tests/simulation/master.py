@@ -16,6 +16,7 @@ from metalk8s_expand.platform.salt import running_jobs, saltenv
 from tests.extension import ROOT
 from tests.simulation import jobs, world
 from tests.simulation.machines import MASTER_KEY
+from tests.simulation.minions import PATCH_SLS
 
 IMITATION = ROOT / "lab" / "metalk8s_134"
 DEFAULT_OPTIONS = salt.config.master_config(None)
@@ -59,6 +60,7 @@ class Master:
             self._lay_out_metalk8s(directory)
         else:
             shutil.copytree(ROOT / "salt/orchestrate", self.tree / "metalk8s/orchestrate")
+        self.write_sls(PATCH_SLS)
 
     def _lay_out_metalk8s(self, directory):
         """Provide what Salt needs to render the imitation's ``deploy_node``."""

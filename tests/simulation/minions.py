@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import json
 from functools import partial
 
 from metalk8s_expand.cluster.certificates import collection
-from metalk8s_expand.cluster.hosts import uptime
+from metalk8s_expand.cluster.hosts import boots, uptime
 from metalk8s_expand.cluster.hosts.minion_key import PENDING
 from metalk8s_expand.cluster.nodes import health, roles
 from metalk8s_expand.deployments import detection
@@ -13,8 +14,9 @@ from metalk8s_expand.deployments.metalk8s import proxies, proxy_reload
 from metalk8s_expand.deployments.standalone import node_pillar
 from metalk8s_expand.deployments.standalone import proxies as standalone_proxies
 from metalk8s_expand.operations.pod_test import routes
+from metalk8s_expand.operations.preflight import next_boot
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.remote import nginx_proxy
+from metalk8s_expand.platform.remote import host_facts, nginx_proxy
 from metalk8s_expand.platform.salt.keys import ACCEPTED
 from metalk8s_expand.platform.salt.minions import FIRST_RETURN_TIMEOUT_S
 from metalk8s_expand.platform.sanitize import sanitize_json
@@ -22,6 +24,9 @@ from tests.fakes.keys import FakeKeys
 from tests.fakes.minions import certificate
 from tests.fakes.nginx_proxies import NEEDS_RESTART, RELOADED, describe_proxy
 from tests.simulation.machines import API_SERVER, ETCD, MINION
+
+# The operator's own state.
+PATCH_SLS = "patch"
 
 
 class Keys(FakeKeys):
@@ -190,11 +195,20 @@ class Minions:
             return CHANGES[function](self, machine, *arguments)
         if function == proxies.READ_FUNCTION:
             return describe_proxy(machine.proxy, self.can_reload_proxy(machine.name))
+        if function.startswith("cmd."):
+            return self._run_command(machine, function, arguments)
+        return READS[function](machine)
+
+    def _run_command(self, machine, function, arguments):
+        if arguments == [boots.READ_COMMAND]:
+            return machine.boot_id
+        if function == next_boot.FUNCTION and "stdin" in arguments[-1]:
+            facts = self._cluster.ssh.gather_facts(machine, {"leftovers": ()})
+            return host_facts.MARK + json.dumps(facts)
         if arguments == uptime.READ_ARGUMENTS:
             return _print_uptime(self._cluster.clock.time - machine.booted_at)
-        if function == routes.READ_FUNCTION:
-            return self._cluster.routing.print_table(name)
-        return READS[function](machine)
+        assert function == routes.READ_FUNCTION
+        return self._cluster.routing.print_table(machine.name)
 
     # The functions that change a machine.
 
@@ -211,8 +225,20 @@ class Minions:
         machine.proxy = addresses
         return RELOADED
 
-    def _apply_proxy_state(self, machine, sls, keywords):
+    def _reboot(self, machine, command):
+        if command == boots.REBOOT_COMMAND.format(machine.boot_id):
+            self._cluster.workloads.note_reboot(machine)
+            self._cluster.record("rebooted", machine.name)
+            machine.is_on = False
+            machine.boots_at = self._cluster.clock.time + machine.reboot_s
+        return ""
+
+    def _apply_state(self, machine, sls, keywords):
         cluster = self._cluster
+        if sls == PATCH_SLS:
+            cluster.record("patched", machine.name)
+            machine.host_facts |= cluster.behaviors[machine.name].patched_facts
+            return {"state": {"result": True}}
         is_standalone = sls == detection.APISERVER_PROXY
         if is_standalone == cluster.is_metalk8s or keywords["saltenv"] != cluster.saltenv:
             return [f"No matching sls found for '{sls}' in env '{keywords['saltenv']}'"]
@@ -250,7 +276,8 @@ def _list_standalone_servers(machine):
 
 CHANGES = {
     proxy_reload.RELOAD_FUNCTION: Minions._reload_proxy,
-    "state.sls": Minions._apply_proxy_state,
+    boots.REBOOT_FUNCTION: Minions._reboot,
+    "state.sls": Minions._apply_state,
     "file.remove": Minions._remove_file,
     "file.rename": Minions._move_etcd_data,
     "ps.pkill": Minions._kill_controller_manager,

@@ -12,7 +12,7 @@ from tests.simulation.faults import Fault, Position
 from tests.simulation.workloads import Incident
 
 # The functions that take ``dry_run``, hold the lock and write a report.
-RUNS = ("add_node", "expand", "prepare", "remove_node", "replace_node")
+RUNS = ("add_node", "expand", "prepare", "reboot_node", "remove_node", "replace_node")
 REMOVALS = ("remove_node", "replace_node")
 PLACEHOLDER = re.compile(r"=[A-Z]{4,}")
 

@@ -37,6 +37,8 @@ class ReplicaSet:
     preempts: str = ""
     # When each Pod was bound, by name.
     bound_at: dict = field(default_factory=dict)
+    # The Pods that restart on their node, where they have worked before.
+    restarting: set = field(default_factory=set)
 
 
 class ReplicaSets:
@@ -104,6 +106,20 @@ class ReplicaSets:
         is_joined = new != node and "status" in self._kube.nodes_by_name.get(new, {})
         if is_joined and new in self._kube.dead_kubelets:
             incidents.append(Incident(SUCCESSOR_DOWN, node, action))
+
+    def restart(self, node, outage_s):
+        """Restart the Pods of a host that has booted, unless they did not tolerate its outage."""
+        for name, each in self.sets.items():
+            for pod in [pod for pod in self.list_pods(name) if pod["spec"]["nodeName"] == node]:
+                metadata = pod["metadata"]
+                limits = [t.get("tolerationSeconds", outage_s) for t in pod["spec"]["tolerations"]]
+                if min(limits, default=outage_s) < outage_s:
+                    self._note_disturbance(name, pod, node)
+                    del self._kube.objects[PODS.format(metadata["namespace"])][metadata["name"]]
+                elif _is_ready(pod):
+                    pod["status"] = _build_status(is_ready=False)
+                    each.bound_at[metadata["name"]] = self._cluster.clock.time
+                    each.restarting.add(metadata["name"])
 
     def list_pods(self, name):
         """Return the Pods of a workload that are not terminating."""
@@ -208,6 +224,10 @@ class ReplicaSets:
 
     def _advance(self, name, pod):
         each, now = self.sets[name], self._cluster.clock.time
+        if pod["metadata"]["name"] in each.restarting:
+            is_ready = now >= each.bound_at[pod["metadata"]["name"]] + START_S
+            pod["status"] = _build_status(is_ready)
+            return
         if each.preempts:
             self._preempt(name, pod)
         if not pod["spec"]["nodeName"]:

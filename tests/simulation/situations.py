@@ -19,7 +19,13 @@ SITUATIONS = {**unknowns.SITUATIONS}
 # Their commands cannot succeed as they are, so only the advice is of interest.
 REFUSALS = {**unknowns.REFUSALS}
 # The deployments differ in how a master joins and leaves.
-STANDALONE_SITUATIONS = ("add_master_and_infra", "add_roles", "remove_leader", "move_master")
+STANDALONE_SITUATIONS = (
+    "add_master_and_infra",
+    "add_roles",
+    "remove_leader",
+    "move_master",
+    "reboot_worker",
+)
 STARTUP_TAINT = {"key": "example.com/agent-not-ready", "effect": "NoExecute"}
 
 
@@ -97,8 +103,31 @@ _add_situations(
     remove_worker={"command": "remove_node w-1", "names": []},
     remove_live_worker_by_force={"command": "remove_node w-1 force=True", "names": []},
     remove_master_and_worker={"command": "remove_node cp-1,w-1", "names": []},
+    reboot_worker={"command": "reboot_node w-1", "names": []},
+    reboot_planned_worker={"command": "reboot_node w-1 sls=patch dry_run=True", "names": []},
     remove_two_masters={"command": "remove_node cp-1,cp-2", "names": []},
 )
+
+
+@situation
+def reboot_leader_and_worker(cluster):
+    cluster.etcd.led_by = cluster.member("cp-1").id
+    return "reboot_node cp-1,w-1 sls=patch"
+
+
+@situation
+def reboot_slow_worker_with_data(cluster):
+    outage = {"key": "node.kubernetes.io/unreachable", "tolerationSeconds": 30}
+    volumes = [{"name": "scratch", "emptyDir": {}}]
+    cluster.replica_sets.start("cache", "w-1", volumes=volumes, tolerations=[outage])
+    cluster.replica_sets.start("shop", "w-1")
+    return "reboot_node w-1"
+
+
+@situation
+def reboot_worker_with_the_last_image(cluster):
+    cluster.replica_sets.start("shop", "w-1", fault="no image")
+    return "reboot_node w-1 drain_timeout_s=20"
 
 
 @situation
@@ -419,6 +448,7 @@ _add_situations(
     },
 )
 REFUSALS.update(
+    reboot_bootstrap_node=lambda cluster: "reboot_node boot",
     remove_worker_with_data=partial(_evict_workload, command="remove_node w-1", volumes=[EMPTY]),
     remove_worker_with_a_quota=partial(
         _evict_workload, command="remove_node w-1", fault="rejected"

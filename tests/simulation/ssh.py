@@ -24,6 +24,7 @@ CHECKS = (
     "os",
     "ports",
     "stale-node",
+    "swap",
     "systemd",
 )
 
@@ -55,7 +56,7 @@ class Ssh:
         if script is clear_etcd:
             response = self._run(target, "clear_etcd", self._clear_etcd)
         elif script is host_facts:
-            response = self._run(target, "facts", self._gather_facts, json.loads(argument))
+            response = self._run(target, "facts", self.gather_facts, json.loads(argument))
         else:
             request = json.loads(argument)
             response = self._run(target, request["mode"], self._reset, request)
@@ -127,7 +128,7 @@ class Ssh:
         machine.member_id = None
         return {"changes": ["removed"], "error": ""}
 
-    def _gather_facts(self, machine, request):
+    def gather_facts(self, machine, request):
         found = machine.inspect()
         other_address = self._cluster.behaviors[request.get("node")].preferred_address
         return {
@@ -137,6 +138,9 @@ class Ssh:
             "machine_id": found["machine_id"],
             "addresses": [machine.address, *filter(None, [other_address])],
             "address_conflicts": {},
+            "swap": False,
+            "swap_at_boot": False,
+            "swap_units": [],
             "ports": [],
             "listeners": [],
             "systemd": not machine.lacks_systemd,

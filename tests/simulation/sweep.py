@@ -47,7 +47,7 @@ class Sweep:
                 trial.cluster.call("request", name)
             trial.execute("work")
             trial.execute("expand")
-        if "redeploy" not in command:
+        if "redeploy" not in command and "reboot_node" not in command:
             operator.require("is_idempotent", map(str, operator.run(command).events))
 
     def list_faults(self):

@@ -173,6 +173,12 @@ class Workloads:
         if has_kubelet or not _is_terminating(self._find_pod(name)):
             self.incidents.append(Incident(KILLED, name))
 
+    def note_reboot(self, machine):
+        """A Pod without a controller restarts with its host."""
+        bound = self._find_pod(machine.name)
+        if self._runs_pod(machine, machine.name) and not _is_terminating(bound):
+            self.incidents.append(Incident(KILLED, machine.name))
+
     def note_drain(self, name):
         """The runner starts a deployment that drains the node."""
         if (bound := self._find_pod(name)) and not _is_terminating(bound):

@@ -47,7 +47,15 @@ from metalk8s_expand.runs.reports.storage import (
     save_report,
 )
 
-RUN_FUNCTIONS = ("add_node", "expand", "prepare", "remove_node", "replace_node", "work")
+RUN_FUNCTIONS = (
+    "add_node",
+    "expand",
+    "prepare",
+    "reboot_node",
+    "remove_node",
+    "replace_node",
+    "work",
+)
 
 
 @dataclass(frozen=True)

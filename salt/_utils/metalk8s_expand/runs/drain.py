@@ -110,6 +110,13 @@ class Drain:
         pods = drain_rules.select_pods_to_evict(self.run.cluster.kube.list_node_pods(self.node))
         return list(filter(self.must_leave, pods))
 
+    def has_new_pods(self) -> bool:
+        """Return whether Pods have arrived on the node since the last call of ``evict``."""
+        if self.remaining is None:
+            return False
+        known = set(map(get_pod_identity, self.remaining))
+        return not known.issuperset(map(get_pod_identity, self.list_pods()))
+
     def evict(self) -> Task[str]:
         """Evict the Pods, wait until they are gone, and return a summary for the report.
 

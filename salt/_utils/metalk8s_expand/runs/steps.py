@@ -1,7 +1,6 @@
-"""Define a step: one unit of the work of adding or removing a node, such as ``drain``.
+"""Define a step: one unit of the work on a node, such as ``drain``.
 
-``expansion/steps.py`` lists the steps that add a node, and ``removal/steps.py`` those
-that remove one.
+Each operation lists its own in its ``steps.py``.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from metalk8s_expand.platform.messages import Text
 
 
 class StepName(StrEnum):
-    """The names of the steps that add or remove a node, as shown in plans, reports and events."""
+    """The names of the steps, as shown in plans, reports and events."""
 
     # Adding a node
     CHECK_SSH = "check_ssh"
@@ -41,6 +40,11 @@ class StepName(StrEnum):
     RESET = "retire"
     KEY = "key"
     NODE = "node"
+    # Rebooting a node, besides some of the above
+    HOLD = "hold"
+    PATCH = "patch"
+    REBOOT = "reboot"
+    RECOVER = "recover"
 
 
 # One SSH call performs both ``check_ssh`` and ``preflight``, so reports list them as one step.

@@ -126,6 +126,10 @@ def get_machine_id(node_obj: NodeObject) -> str:
     return get_nested_string(node_obj, "status", "nodeInfo", "machineID") or ""
 
 
+def get_boot_id(node_obj: NodeObject) -> str:
+    return get_nested_string(node_obj, "status", "nodeInfo", "bootID") or ""
+
+
 def list_added_roles(node: NodeSpec, node_obj: NodeObject) -> tuple[str, ...]:
     """Return the declared core roles that a Node was deployed without."""
     if not is_deployed(node_obj) or manifest.is_self_registered(node_obj):
@@ -261,7 +265,7 @@ def find_cordon_problems(
             Command(f"kubectl uncordon {name}"),
         )
     elif cordoned_by is None:
-        cordoned_by = "this project until its deployment or removal has ended"
+        cordoned_by = "this project until its deployment, reboot or removal has ended"
         hint = build_command("expand", name)
     elif is_cordoned_by_deployment(node_obj):
         prerequisite = "" if declared else "declare the node and "

@@ -314,6 +314,8 @@ class Departure:
     managed_volumes: Collection[str] = ()
     # Whether its host is gone. The Pods are then lost already, whatever the operator decides.
     is_dead: bool = False
+    # Whether it only reboots, so that its volumes come back.
+    returns: bool = False
 
     @property
     def name(self) -> str:

@@ -56,6 +56,8 @@ class Prediction(NamedTuple):
     # By the name of the node.
     losses: dict[str, list[Loss]]
     unschedulable: Sequence[UnschedulablePod]
+    # The Pods whose replacement would preempt another.
+    preemptors: Collection[str]
 
 
 def predict_losses(
@@ -97,7 +99,8 @@ def predict_losses(
             for each in found
         ]
     unique = {name: list({each.key: each for each in losses[name]}.values()) for name in losses}
-    return Prediction(unique, placed.unschedulable)
+    preemptors = {format_pod_name(origin) for _, origin in placed.victims}
+    return Prediction(unique, placed.unschedulable, preemptors)
 
 
 def find_losses(
@@ -116,6 +119,8 @@ def find_losses(
     for owner, group in drain_rules.group_by_owner(pods).items():
         if _fails_job(kube, owner, group, other_evictions.get(owner, 0)):
             losses = _add_failed_job(losses, node, owner, group)
+    if departure.returns:
+        return losses
     if departure.is_dead:
         losses = [replace(loss, needs_consent=False) for loss in losses]
     return [*_find_volume_losses(kube, departure, pods, list_nodes), *losses]

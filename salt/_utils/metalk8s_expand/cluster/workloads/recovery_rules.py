@@ -89,8 +89,11 @@ class Disturbance:
         return json.dumps([self.checked_until, self.cordoned_by, workloads], separators=(",", ":"))
 
 
-def load_disturbance(node_obj: NodeObject) -> Disturbance | None:
-    """Return the record of an unfinished drain. A kubelet can write anything there."""
+def load_disturbance(node_obj: NodeObject, is_open: bool = False) -> Disturbance | None:
+    """Return the record of an unfinished drain. A kubelet can write anything there.
+
+    It ends with its cordon, unless the journal shows that its operation ``is_open``.
+    """
     try:
         checked_until, cordoned_by, entries = json.loads(
             get_annotations(node_obj)[DISTURBANCE_ANNOTATION]
@@ -104,7 +107,9 @@ def load_disturbance(node_obj: NodeObject) -> Disturbance | None:
         return None
     is_current = cordoned_by == cordon.describe_external_cordon(node_obj)
     is_valid = all(_NAMESPACE.fullmatch(owner.namespace) for owner in workloads)
-    return record if cordon.is_cordoned(node_obj) and is_current and is_valid else None
+    return (
+        record if (is_open or (cordon.is_cordoned(node_obj) and is_current)) and is_valid else None
+    )
 
 
 def is_working(pod: PodObject) -> bool:

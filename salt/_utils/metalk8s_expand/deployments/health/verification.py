@@ -95,6 +95,8 @@ EVERYTHING = Scope()
 # The step ``verify``. A deployment may kill the controller manager on all masters. The run waits
 # for it once, at the end, so that it does not hold up the next node.
 AFTER_DEPLOYMENT = Scope(restarting=("kube-controller-manager",))
+# A rebooted node need not be declared.
+AFTER_REBOOT = Scope(declaration=False)
 # A plan, and the wait for the nodes that it has found unhealthy. The step ``register`` corrects
 # labels and taints, and the cluster's checks report on etcd as a whole.
 PLANNING = Scope(declaration=False, agents=False, cluster_id=False, alarms=False)

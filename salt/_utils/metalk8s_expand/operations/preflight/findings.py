@@ -138,8 +138,8 @@ def _check_host(host: CheckContext, skipped: Collection[str]) -> list[Finding]:
             return [Finding.from_failure(host.name, CheckName.STALE_NODE.value, renamed)]
         host = dataclasses.replace(host, replaced_node=identity.find_replaced_node(host))
     failures = {}
-    for name, check in CHECKS.items():
-        if name not in skipped and (failure := _run_check(host, name, check)):
+    for name in CHECKS:
+        if name not in skipped and (failure := run_check(host, name)):
             failures[name] = failure
     return [
         Finding.from_failure(host.name, name, failure)
@@ -148,10 +148,10 @@ def _check_host(host: CheckContext, skipped: Collection[str]) -> list[Finding]:
     ]
 
 
-def _run_check(host: CheckContext, name: str, check: Check) -> CheckFailure | None:
+def run_check(host: CheckContext, name: str) -> CheckFailure | None:
     """Run one check. An unexpected exception becomes a failure, so the other checks still run."""
     try:
-        return check(host)
+        return CHECKS[name](host)
     except UnknownFactError as error:
         if name in OWNERSHIP_CHECKS:
             advice = Hint(

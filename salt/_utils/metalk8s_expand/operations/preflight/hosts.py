@@ -82,7 +82,7 @@ def run_host_preflight(
     terminating = findings.find_terminating(nodes, cluster_facts)
     nodes = [node for node in nodes if node.name not in terminating]
     targets = roster.build_ssh_targets(nodes, roster.build_settings(cluster.opts, settings))
-    sources = _read_source_overrides(cluster)
+    sources = read_source_overrides(cluster)
     minions = cluster.minions(resends=False)
     result = gather_facts_and_check_hosts(
         cluster.ssh(), nodes, settings, cluster_facts, targets, clock, minions, sources
@@ -133,7 +133,7 @@ def find_missing_files(
     host's result is an UnreachableError instead of a list if SSH fails, or if the SSH user lacks
     root privileges, without which the list could be wrong.
     """
-    sources = _read_source_overrides(cluster)
+    sources = read_source_overrides(cluster)
     nodes = [settings.nodes[name] for name in files]
     targets = roster.build_ssh_targets(nodes, roster.build_settings(cluster.opts, settings))
 
@@ -250,7 +250,7 @@ def _exclude_new_nodes(cluster_facts: ClusterFacts, nodes: Sequence[NodeSpec]) -
     return replace(cluster_facts, endpoints=endpoints, etcd_peers=etcd_peers)
 
 
-def _read_source_overrides(cluster: ClusterContext) -> Mapping[str, HostReadOverrides]:
+def read_source_overrides(cluster: ClusterContext) -> Mapping[str, HostReadOverrides]:
     """Return what a test lab makes the facts script read instead, by node name."""
     return read_extension_options(cluster.opts).get("probe_sources") or {}
 

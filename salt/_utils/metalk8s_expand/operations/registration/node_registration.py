@@ -213,20 +213,33 @@ def release_from_deployment(kube: Kube, name: str, annotations: Collection[str])
     retry_on_conflict(attempt, _limit_attempts(name))
 
 
-def cordon(kube: Kube, name: str) -> None:
-    """Cordon a Node so that ``uncordon`` can undo it. An existing cordon keeps its owner."""
+def cordon(kube: Kube, name: str, keeps_drain: bool = False) -> bool:
+    """Return whether the Node was schedulable. An existing cordon keeps its owner."""
 
-    def attempt() -> None:
+    def attempt() -> bool:
         node_obj = kube.node(name)
         if node_obj is None or is_cordoned(node_obj):
-            return
-        metadata = {**_build_preconditions(node_obj), "annotations": {CORDON_ANNOTATION: "true"}}
-        kube.merge_patch_node(name, {"metadata": metadata, "spec": {"unschedulable": True}})
+            return False
+        annotations = {CORDON_ANNOTATION: "true", **_end_drain(keeps_drain)}
+        metadata = {**_build_preconditions(node_obj), "annotations": annotations}
+        patch = {"metadata": metadata, "spec": {"unschedulable": True}}
+        return kube.merge_patch_node(name, patch) is not None
 
-    retry_on_conflict(attempt, _limit_attempts(name))
+    return retry_on_conflict(attempt, _limit_attempts(name))
 
 
-def uncordon(kube: Kube, name: str, test: bool = False, declared: NodeSpec | None = None) -> bool:
+def _end_drain(keeps_drain: bool) -> dict[str, None]:
+    """The record of a drain that has ended or was called off must not apply again."""
+    return {} if keeps_drain else {DISTURBANCE_ANNOTATION: None}
+
+
+def uncordon(
+    kube: Kube,
+    name: str,
+    test: bool = False,
+    declared: NodeSpec | None = None,
+    keeps_drain: bool = False,
+) -> bool:
     """Uncordon a Node if this project cordoned it, and return whether that was the case.
 
     Our mark and the exclude-disruption label are removed even if another client has uncordoned the
@@ -243,7 +256,7 @@ def uncordon(kube: Kube, name: str, test: bool = False, declared: NodeSpec | Non
             patch: JsonObject = {
                 "metadata": {
                     **_build_preconditions(node_obj),
-                    "annotations": {CORDON_ANNOTATION: None, DISTURBANCE_ANNOTATION: None},
+                    "annotations": {CORDON_ANNOTATION: None, **_end_drain(keeps_drain)},
                     "labels": {manifest.EXCLUDE_DISRUPTION_LABEL: None},
                 }
             }

@@ -6,20 +6,19 @@ from collections.abc import Sequence
 from contextlib import closing
 
 from metalk8s_expand.cluster.nodes import health, manifest
-from metalk8s_expand.cluster.nodes.cordon import CORDON_ANNOTATION, is_cordoned
 from metalk8s_expand.cluster.nodes.heartbeats import KubeletMonitor
 from metalk8s_expand.cluster.nodes.termination import is_terminating
 from metalk8s_expand.cluster.workloads import blocked_pods, drain_rules
 from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod, Cause, compute_grace_left_s
 from metalk8s_expand.cluster.workloads.drain_rules import (
     format_pod_name,
-    get_pod_identity,
     select_daemon_set_pods,
     select_pods_to_evict,
 )
 from metalk8s_expand.cluster.workloads.eviction import Evictions, explain_rejections
-from metalk8s_expand.cluster.workloads.recovery_rules import DISTURBANCE_ANNOTATION, Disturbance
-from metalk8s_expand.operations.removal import kube_requests, safety_checks
+from metalk8s_expand.cluster.workloads.recovery_rules import Disturbance
+from metalk8s_expand.operations.registration import node_registration
+from metalk8s_expand.operations.removal import safety_checks
 from metalk8s_expand.operations.removal.operation import Removal
 from metalk8s_expand.operations.removal.planning.plan import NodeRemovalPlan
 from metalk8s_expand.operations.removal.safety_checks import ensure_not_called_off
@@ -53,19 +52,8 @@ PODS_TIMEOUT_S = 45.0
 
 
 def cordon_node(removal: Removal) -> str:
-    """Cordon the Node, and return a summary for the report.
-
-    An annotation records that this extension set the cordon, so that the ``expand`` command may
-    uncordon the Node if it is added again. A Node that is already cordoned is left unchanged.
-    """
-    kube = removal.run.cluster.kube
-    node = kube.node(removal.name)
-    if node is None or is_cordoned(node):
-        return NOTHING_TO_DO
-    # The record of a drain that the operator has called off must not apply again.
-    annotations = {CORDON_ANNOTATION: "true", DISTURBANCE_ANNOTATION: None}
-    kube_requests.cordon(kube, removal.name, get_uid(node), annotations)
-    return "cordoned"
+    is_new = node_registration.cordon(removal.run.cluster.kube, removal.name)
+    return "cordoned" if is_new else NOTHING_TO_DO
 
 
 def drain_node(removal: Removal) -> Task[str]:
@@ -85,16 +73,6 @@ def drain_node(removal: Removal) -> Task[str]:
         yield from wait_for_volumes(removal, StepName.DRAIN)
     yield from drain.wait_for_recovery()
     return summary
-
-
-def has_new_pods(removal: Removal) -> bool:
-    """Return whether Pods have arrived on the node since its last drain."""
-    remaining = removal.drain.remaining
-    if remaining is None:
-        return False
-    return not {*map(get_pod_identity, removal.drain.list_pods())} <= {
-        *map(get_pod_identity, remaining)
-    }
 
 
 def evict_daemon_set_pods(removal: Removal) -> Task[None]:

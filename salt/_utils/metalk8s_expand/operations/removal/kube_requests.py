@@ -1,13 +1,11 @@
-"""Kubernetes API calls about a departing Node's volumes and its cordon."""
+"""Kubernetes API calls about a departing Node's volumes."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import cast
 
 from metalk8s_expand.cluster.workloads.loss_rules import PersistentVolumeObject
 from metalk8s_expand.cluster.workloads.prediction import PERSISTENT_VOLUMES
-from metalk8s_expand.operations.registration.node_registration import ensure_node_exists
 from metalk8s_expand.platform.kubernetes.client import Kube, drop_managed_fields, explain_forbidden
 
 ATTACHMENTS = "/apis/storage.k8s.io/v1/volumeattachments"
@@ -31,12 +29,3 @@ def list_persistent_volumes(kube: Kube) -> list[PersistentVolumeObject]:
         lambda: kube.list_all(PERSISTENT_VOLUMES, slim=drop_managed_fields),
     )
     return cast("list[PersistentVolumeObject]", volumes)
-
-
-def cordon(kube: Kube, name: str, uid: str, annotations: Mapping[str, str | None]) -> None:
-    """Cordon and annotate the Node with this UID. Raises ConflictError if the Node is gone."""
-    patch = {
-        "metadata": {"uid": uid, "annotations": dict(annotations)},
-        "spec": {"unschedulable": True},
-    }
-    ensure_node_exists(kube.merge_patch_node(name, patch), name)

@@ -207,6 +207,7 @@ class PodSpec(TypedDict, total=False):
     overhead: dict[str, str]
     preemptionPolicy: str
     priority: int
+    restartPolicy: str
     resources: ResourceRequirements
     terminationGracePeriodSeconds: int
     tolerations: list[Toleration]
@@ -226,6 +227,7 @@ class ContainerState(TypedDict, total=False):
 
 
 class ContainerStatus(TypedDict, total=False):
+    containerID: str
     name: str
     ready: bool
     restartCount: int

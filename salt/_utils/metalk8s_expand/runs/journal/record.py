@@ -126,6 +126,24 @@ class DepartedHost:
 
 
 @dataclass(frozen=True)
+class RebootRecord:
+    """A host that was told to reboot, by a request that has not succeeded yet."""
+
+    request: str
+    # When it was told, or else verified, in seconds since the epoch.
+    since: float
+    # The UID of its Node.
+    uid: str
+    # The state that was applied before, if any.
+    sls: str
+    # The boot that was to end.
+    boot_id: str
+    # From ``staying_pods.identify_containers``, until the node is done.
+    containers: Mapping[str, str]
+    is_done: bool = False
+
+
+@dataclass(frozen=True)
 class NodeRecord:
     """The facts about a node that the cluster does not show. Later runs inherit most of them."""
 
@@ -159,6 +177,8 @@ class NodeRecord:
     unwiped: str | None = None
     # A removed node looks like a new one.
     departure: DepartedHost | None = None
+    # A rebooted node does not show which request has rebooted it.
+    reboot: RebootRecord | None = None
 
 
 NO_FACTS = NodeRecord()
@@ -212,6 +232,10 @@ class JournalRecord:
     @property
     def all_learners(self) -> dict[str, str]:
         return self.collect(lambda node: node.learner or node.host_learner)
+
+    @property
+    def reboots(self) -> dict[str, RebootRecord]:
+        return self.collect(lambda node: node.reboot)
 
     @property
     def jobs(self) -> set[str]:
@@ -387,6 +411,16 @@ def _parse_departure(fields: Mapping[str, Any]) -> DepartedHost:
     return DepartedHost(addresses, str(fields["host_key"]), parse_timestamp(fields["since"]))
 
 
+def _parse_reboot(fields: Mapping[str, Any]) -> RebootRecord:
+    texts = {key: str(fields[key]) for key in ("request", "uid", "sls", "boot_id")}
+    return RebootRecord(
+        since=parse_timestamp(fields["since"]),
+        containers={**fields["containers"]},
+        is_done=fields["is_done"] is True,
+        **texts,
+    )
+
+
 def _parse_intent(fields: Mapping[str, Any]) -> RemovalIntent:
     return RemovalIntent(
         new=str(fields["new"]),
@@ -422,6 +456,7 @@ _STORED_FACTS: dict[str, tuple[str, Callable[[Any], object]]] = {
     "removals": ("removal", _parse_intent),
     "unwiped": ("unwiped", str),
     "departed": ("departure", _parse_departure),
+    "reboots": ("reboot", _parse_reboot),
 }
 
 

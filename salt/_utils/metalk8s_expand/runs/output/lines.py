@@ -67,6 +67,8 @@ START_MESSAGES: Mapping[str, str] = {
     StepName.DRAIN: "evicting Pods",
     StepName.OUT_OF_SERVICE: "releasing its Pods and volumes",
     StepName.RESET: "stopping services and wiping the host",
+    StepName.PATCH: "applying the state",
+    StepName.REBOOT: "rebooting the host",
 }
 # ``{result}`` is the summary that the step returns.
 END_MESSAGES: Mapping[str, str] = {
@@ -84,6 +86,8 @@ END_MESSAGES: Mapping[str, str] = {
     StepName.RESET: "host wiped",
     StepName.KEY: "minion key deleted",
     StepName.NODE: "Node deleted",
+    StepName.PATCH: "{result}",
+    StepName.REBOOT: "host is back",
 }
 
 
