@@ -8,6 +8,7 @@ from metalk8s_expand.platform.errors import ConflictError
 from metalk8s_expand.platform.kubernetes.objects import get_labels
 from tests.simulation import situations, world
 from tests.simulation.cluster import METALK8S, SPARE_ADDRESS, STANDALONE
+from tests.simulation.faults import TRANSIENT, list_faults
 from tests.simulation.machines import MINION, Machine
 
 pytestmark = pytest.mark.heavy
@@ -376,3 +377,16 @@ def test_master_is_removed_beside_a_master_without_a_minion_key(operator, cluste
     cluster.forget_events()
 
     assert operator.run("remove_node cp-2").exit_code == 0
+
+
+def test_one_failed_request_hides_no_loss(operator, cluster):
+    cluster.replica_sets.start("shop", "w-1", fault="rejected")
+
+    def choose_fault(positions):
+        faults = list_faults(positions)
+        trial = "POST /api/v1/namespaces/ns/pods"
+        return next(f for f in faults if f.kind in TRANSIENT and positions[f.position][0] == trial)
+
+    outcome = operator.run("remove_node w-1", choose_fault)
+
+    assert (outcome.exit_code, bool(outcome.fault), outcome.events) == (5, True, [])

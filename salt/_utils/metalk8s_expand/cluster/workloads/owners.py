@@ -104,10 +104,14 @@ def request_each(
         if len(setbacks) >= MAX_SETBACKS:
             return
         started = clock.monotonic()
-        try:
-            results[key] = request(key)
-        except ExpandError as error:
-            log.debug("cannot read about a workload: %s", error.message)
+        # One lost request must not hide a loss that would have refused the plan.
+        for _ in range(2):
+            try:
+                results[key] = request(key)
+            except ExpandError as error:
+                log.debug("cannot read about a workload: %s", error.message)
+            if key in results or clock.monotonic() - started > SLOW_REQUEST_S:
+                break
         if key not in results or clock.monotonic() - started > SLOW_REQUEST_S:
             setbacks.append(key)
 
