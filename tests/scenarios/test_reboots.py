@@ -207,6 +207,17 @@ def test_command_for_the_failed_node_only_finishes_it(operator):
     assert list_rebooted(operator.run("reboot_node w-1,w-2,cp-1")) == ["cp-1"]
 
 
+def test_node_that_dies_after_its_reboot_stops_the_repetition(operator, cluster):
+    fail_after_second_reboot(operator)
+    cluster.power_off("w-1")
+
+    outcome = operator.run("reboot_node w-1,w-2,cp-1")
+
+    assert (outcome.exit_code, outcome.errors[0]["node"], outcome.events) == (8, "w-1", [])
+    cluster.power_on("w-1")
+    assert list_rebooted(operator.run(outcome.command)) == ["cp-1"]
+
+
 def test_abandoned_request_does_not_excuse_the_next_patch(operator, cluster):
     fail_after_second_reboot(operator)
     cluster.uncordon("w-2")

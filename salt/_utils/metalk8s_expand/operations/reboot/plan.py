@@ -96,6 +96,8 @@ class RebootPlan(BasePlan):
     members: Sequence[Member] | None = None
     # In their order.
     nodes: list[NodeRebootPlan] = field(default_factory=list)
+    # The selected nodes that an earlier run of the request has finished.
+    done: list[str] = field(default_factory=list)
     losses: list[Loss] = field(default_factory=list)
     refusals: list[Problem] = field(default_factory=list)
     warnings: list[Problem] = field(default_factory=list)
@@ -103,8 +105,7 @@ class RebootPlan(BasePlan):
 
     @property
     def names(self) -> list[str]:
-        done = [name for name, each in self.records.items() if each.request == self.request.key]
-        return sorted({*done, *(node.name for node in self.nodes)})
+        return sorted([*self.done, *(node.name for node in self.nodes)])
 
     @property
     def terms(self) -> object:
@@ -233,6 +234,7 @@ def _select_nodes(
         if reason := _explain_exclusion(cluster, plan, node):
             (plan.refusals if name in named else plan.warnings).append(reason)
         elif record and record.request == request.key and record.is_done:
+            plan.done.append(name)
             message = "an earlier run of this command has rebooted it, so it is left out"
             plan.warnings.append(label_with_node("node-already-rebooted", name, message))
         else:

@@ -25,7 +25,7 @@ RECHECKED_NODES = 3
 
 def execute_reboots(run: RunContext, settings: Settings, plan: RebootPlan) -> Report:
     run = replace(run, ensure_alone=running_operations.watch(run))
-    batch = RebootBatch(run, settings, notes=list(plan.warnings), plan=plan)
+    batch = RebootBatch(run, settings, notes=list(plan.warnings), plan=plan, done=list(plan.done))
     run.progress.set_node_count(len(plan.nodes))
     run.workloads.accept(plan.accepted_losses)
     # Our cordon must not revive a removal that was called off.
@@ -43,12 +43,11 @@ def execute_reboots(run: RunContext, settings: Settings, plan: RebootPlan) -> Re
         for name, record in run.journal.record.reboots.items():
             if record.request == plan.request.key:
                 run.journal.update(name, reboot=None)
-    return batch.build_report(
-        [
-            replace(batch.build_node_report(n.name), planned_steps=tuple(s.name for s in n.steps))
-            for n in plan.nodes
-        ]
-    )
+    reports = [batch.build_node_report(name) for name in plan.done if name in batch.errors]
+    for node in plan.nodes:
+        steps = tuple(step.name for step in node.steps)
+        reports.append(replace(batch.build_node_report(node.name), planned_steps=steps))
+    return batch.build_report(reports)
 
 
 def _run_node(batch: RebootBatch, node: NodeRebootPlan) -> Task[None]:
