@@ -13,6 +13,7 @@ from tests.simulation.machines import API_SERVER, KUBELET, MINION
 pytestmark = pytest.mark.heavy
 
 BUDGETS = "/apis/policy/v1/namespaces/ns/poddisruptionbudgets"
+ETCD_LABEL = "node-role.kubernetes.io/etcd"
 OUTAGE = {"key": "node.kubernetes.io/unreachable", "tolerationSeconds": 300}
 
 
@@ -82,6 +83,8 @@ def test_wrong_request_changes_nothing(cluster, arguments, exit_code):
         (lambda cluster: cluster.power_off("cp-2"), 6),
         (lambda cluster: cluster.stop("cp-1", MINION), 4),
         (lambda cluster: cluster.clone(cluster.machine("cp-1")), 5),
+        (lambda cluster: (cluster.delete_node("cp-1"), cluster.power_on("cp-1")), 5),
+        (lambda cluster: cluster.node("cp-1")["metadata"]["labels"].pop(ETCD_LABEL), 6),
     ],
 )
 def test_unfit_cluster_refuses_every_node(operator, cluster, damage, exit_code):

@@ -14,7 +14,7 @@ from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.members import Member, find_by_node
 from metalk8s_expand.cluster.hosts import boots, duplicates
 from metalk8s_expand.cluster.nodes import cordon, health, roles, termination
-from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
+from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL, is_self_registered
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses, get_internal_ip
 from metalk8s_expand.cluster.workloads import staying_pods
 from metalk8s_expand.cluster.workloads.drain_rules import format_pod_name
@@ -263,7 +263,9 @@ def _explain_exclusion(
         return label_with_node("node-leaving", name, reason)
     is_joining = cordon.has_claimed_cordon(node) or cordon.awaits_pod_test(node)
     is_held = is_joining and cordon.is_cordoned(node)
-    if is_held or not health.is_deployed(node) or termination.is_terminating(node):
+    # Without its roles, a master would pass for a worker.
+    is_incomplete = not health.is_deployed(node) or is_self_registered(node)
+    if is_held or is_incomplete or termination.is_terminating(node):
         reason = Hint("it is not in service, so it is left out; see: ", build_command("status"))
         return label_with_node("node-not-in-service", name, reason)
     return None
@@ -315,8 +317,9 @@ def find_cluster_problems(cluster: ClusterContext, node: NodeObject) -> list[Pro
     problems = quorum.find_steady_state_problems(members)
     if member := find_member(members):
         problems += quorum.find_restart_problems(members, member)
-    elif roles.has_role(node, roles.ETCD):
-        problems.append(to_problem("it has the etcd role, but no member can be matched with it"))
+    if bool(member) != roles.has_role(node, roles.ETCD):
+        mismatch = "an etcd member, but not that role" if member else "the etcd role, but no member"
+        problems.append(to_problem(f"it has {mismatch}"))
     if roles.has_role(node, roles.MASTER):
         masters = cluster.kube.nodes(roles.format_label_key(roles.MASTER))
         others = [each for each in masters if get_name(each) != name and health.is_ready(each)]
