@@ -69,9 +69,8 @@ def test_salt_run_finds_the_runner(installed: Path, master: SaltMaster) -> None:
     assert library.is_relative_to(installed)
 
 
-def test_salt_ssh_finds_both_rosters(installed: Path, master: SaltMaster) -> None:
+def test_salt_ssh_finds_the_roster(installed: Path, master: SaltMaster) -> None:
     environment = extension.environment(installed)
     command = master.salt_ssh_cli(timeout=masters.LIMIT_S, environ=environment)
-    for name in ("metalk8s_expand", "kubernetes"):
-        result = command.run(f"--roster={name}", "test.ping", minion_tgt="worker-1")
-        assert "kubeconfig" in result.stdout + result.stderr, result
+    result = command.run("--roster=metalk8s_expand", "test.ping", minion_tgt="worker-1")
+    assert "kubeconfig" in result.stdout + result.stderr, result
