@@ -15,7 +15,7 @@ from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned, is_cordoned_by_us
 from metalk8s_expand.cluster.workloads import eviction
 from metalk8s_expand.deployments.metalk8s import dependents
-from metalk8s_expand.operations.removal import kube_requests as drain_api
+from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.removal.kube_requests import PERSISTENT_VOLUMES
 from metalk8s_expand.platform.errors import ConflictError
 from metalk8s_expand.platform.kubernetes.client import Kube, LeaseClient
@@ -295,8 +295,9 @@ def test_objects_with_another_uid_are_left_alone(cluster, kube):
     successor = json.loads(json.dumps(pod).replace(pod["metadata"]["uid"], OTHER_UID))
 
     assert eviction.evict(kube, successor).status == 409
-    with pytest.raises(ConflictError):
-        drain_api.cordon(kube, "w-1", OTHER_UID, {})
+    other = {"metadata": {"name": "w-1", "uid": OTHER_UID}}
+    with mock.patch.object(kube, "node", return_value=other), pytest.raises(ConflictError):
+        node_registration.cordon(kube, "w-1")
     with pytest.raises(ConflictError):
         kube.delete_node("w-1", OTHER_UID)
     assert pod_names(kube) == ["web"]

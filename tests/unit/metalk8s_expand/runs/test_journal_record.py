@@ -52,6 +52,7 @@ def test_every_fact_about_a_node_is_stored() -> None:
         removal=journal_record.RemovalIntent("w-2"),
         unwiped="192.0.2.1",
         departure=journal_record.DepartedHost(("192.0.2.1",)),
+        reboot=journal_record.RebootRecord("request", 1.0, "uid", "patch", "boot", {"pod": "id"}),
     )
     record = replace(EMPTY, nodes={"w-1": node})
 

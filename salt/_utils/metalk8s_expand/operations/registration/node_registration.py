@@ -223,7 +223,8 @@ def cordon(kube: Kube, name: str, keeps_drain: bool = False) -> bool:
         annotations = {CORDON_ANNOTATION: "true", **_end_drain(keeps_drain)}
         metadata = {**_build_preconditions(node_obj), "annotations": annotations}
         patch = {"metadata": metadata, "spec": {"unschedulable": True}}
-        return kube.merge_patch_node(name, patch) is not None
+        ensure_node_exists(kube.merge_patch_node(name, patch), name)
+        return True
 
     return retry_on_conflict(attempt, _limit_attempts(name))
 

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.cluster.workloads import eviction
+from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.removal import kube_requests as drain_api
 from metalk8s_expand.operations.removal.kube_requests import list_attachments
 from metalk8s_expand.platform.errors import ConflictError
@@ -39,6 +40,9 @@ class FakeApi:
     def list_all(self, path: str, query: Any = None) -> list[dict[str, Any]]:
         self.asked.append(("LIST", path, query))
         return list(self.objects.get(path, []))
+
+    def node(self, name: str) -> Any:
+        return {"metadata": {"name": name, "uid": "u"}}
 
     def merge_patch_node(self, name: str, patch: Any) -> Any:
         self.asked.append(("PATCH", name, patch))
@@ -76,4 +80,4 @@ def test_attachments_of_one_node() -> None:
 
 def test_a_node_that_is_gone_cannot_be_cordoned() -> None:
     with pytest.raises(ConflictError, match="deleted at the same time"):
-        drain_api.cordon(FakeApi(), "w-1", "u", {})  # type: ignore[arg-type]
+        node_registration.cordon(FakeApi(), "w-1")  # type: ignore[arg-type]
