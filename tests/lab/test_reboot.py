@@ -138,7 +138,7 @@ def test_masters_and_workers_are_patched_and_rebooted_unnoticed():
     watch = WATCH.replace("kubectl", "kubectl --server=https://10.200.0.10:6443")
     with (
         running_on_bootstrap(writer=WRITE, watch=watch),
-        disruption.observe(["bootstrap", "infra-1"]) as observed,
+        disruption.observe(["bootstrap", "infra-1"], pause_s=0.02) as observed,
     ):
         approval = f"plan='{plan['digest']}'"
         report = run_successfully("reboot_node", "cp-*,worker-*", "sls=patch", approval)

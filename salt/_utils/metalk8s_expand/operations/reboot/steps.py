@@ -264,7 +264,7 @@ def reboot_host(reboot: Reboot) -> Task[str]:
                 reboot.new_boot_id = str(boot_id)
                 return []
             if boot_id and run.clock.monotonic() > started + SHUTDOWN_TIMEOUT_S:
-                message = f"the host has not rebooted: {objection or 'it has not received the job'}"
+                message = f"the host has not rebooted: {objection or 'its minion gave no reason'}"
                 raise DeployError(message, code="reboot-failed", hint=RETRY_HINT, retry=False)
         return [to_problem("its minion has not responded since a new boot")]
 
