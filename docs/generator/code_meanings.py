@@ -358,7 +358,7 @@ MEANINGS = {
     "no-terminal": "`confirm=True` has no terminal to ask on.",
     "node-already-declared": "The arguments describe a node that the pillar already declares.",
     "node-already-deployed": "A request was dropped, because an event only adds a new node.",
-    "node-already-rebooted": "An unfinished run of the same command has already rebooted the node.",
+    "node-already-rebooted": "An earlier, unfinished run has already rebooted the node.",
     "node-busy": "A job of an interrupted run is still running on the node.",
     "node-change-blocked": (
         "The Node was not updated because the declared change is not allowed in place."
@@ -611,6 +611,7 @@ MEANINGS = {
     "selinux-enforcing": "SELinux is enforcing, and the deployment installs no policy.",
     "selinux-enforcing-at-boot": "SELinux is permissive now, but will be enforcing after a reboot.",
     "service-not-ready": "The Service `salt-master` or `repositories` has no ready endpoint.",
+    "services-disabled": "The kubelet or the minion would not start after a reboot.",
     "services-masked": "A service that the deployment starts is masked on the host.",
     "sls-failed": (
         "The state in `sls` has failed or has not returned, so the host was not rebooted."
@@ -661,6 +662,7 @@ MEANINGS = {
     "state-failed-on-other-nodes": (
         "A state of the node's deployment failed on other nodes, without failing the deployment."
     ),
+    "staying-pods-lost": "Pods that were to stay on a rebooted node were deleted, or have failed.",
     "stop-timeout": "The run did not stop within `wait_s`. It still stops after its current steps.",
     "stopped": "The run was stopped between two steps.",
     "stopped-before-start": "The run was stopped while it waited for the lock.",

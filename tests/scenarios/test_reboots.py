@@ -157,13 +157,22 @@ def test_workers_only_overlap_if_no_workload_stays_on_both(operator, cluster, vo
     assert max(counts) == most
 
 
-def test_state_that_enables_swap_stops_the_run_before_the_reboot(operator, cluster):
-    cluster.behaviors["w-1"].patched_facts = {"swap_at_boot": True}
+@pytest.mark.parametrize(
+    ("facts", "code"),
+    [
+        ({"swap_at_boot": True}, "swap-at-boot"),
+        ({"services": {"kubelet": {"active": True, "enabled": False}}}, "services-disabled"),
+    ],
+)
+def test_state_that_breaks_the_next_boot_stops_the_run(operator, cluster, facts, code):
+    cluster.behaviors["w-1"].patched_facts = facts
+    cluster.replica_sets.start("cache", "w-1", volumes=[EMPTY], tolerations=[dict(OUTAGE)])
 
     outcome = operator.run("reboot_node w-1,w-2 sls=patch")
 
     assert (outcome.exit_code, list_rebooted(outcome)) == (3, [])
-    assert "swap-at-boot" in outcome.codes
+    assert code in outcome.codes
+    assert cluster.kube.pods_by_name["cache-1"]["spec"]["tolerations"] == [OUTAGE]
     assert [is_cordoned(cluster.node(name)) for name in ("w-1", "w-2")] == [True, False]
 
 
@@ -210,6 +219,48 @@ def test_command_for_the_failed_node_only_finishes_it(operator):
     assert list_rebooted(operator.run("reboot_node w-1,w-2,cp-1")) == ["cp-1"]
 
 
+def test_request_that_has_finished_another_one_is_repeated_like_any(operator, cluster):
+    fail_after_second_reboot(operator)
+    cluster.workloads.protect("cp-1")
+    assert operator.run("reboot_node w-2,cp-1 drain_timeout_s=20").exit_code == 7
+    cluster.repair()
+
+    assert list_rebooted(operator.run("reboot_node w-2,cp-1")) == ["cp-1"]
+
+
+def test_finished_node_takes_the_pods_of_the_next_one(operator, cluster):
+    cluster.workloads.protect("w-1")
+    assert operator.run("reboot_node w-1,w-2 drain_timeout_s=20").exit_code == 7
+    cluster.repair()
+    cluster.replica_sets.start("shop", "w-2", nodeSelector={"node-role.kubernetes.io/node": ""})
+
+    assert operator.run("reboot_node w-1,w-2").exit_code == 0
+    assert "shop-1" not in cluster.kube.pods_by_name
+
+
+def test_consent_does_not_end_the_wait_for_a_healthy_pod(operator, cluster):
+    cluster.replica_sets.start("db", "w-1", volumes=[EMPTY])
+    cluster.replica_sets.start("shop", "w-1", fault="slow")
+
+    outcome = operator.run("reboot_node w-1,w-2 accept_loss=ns drain_timeout_s=20")
+
+    assert (outcome.exit_code, outcome.report["accepted_losses"]) == (7, [])
+    losses = operator.run(outcome.command).report["accepted_losses"]
+    assert [loss["name"] for loss in losses] == ["ns/shop"]
+
+
+def test_lost_pod_stops_the_run_once(operator, cluster):
+    cluster.kube.put_pod(pod("bare", ""), "w-1")
+    cluster.when(
+        lambda: cluster.machine("w-1").boots, lambda: cluster.kube.pods_by_name.pop("bare")
+    )
+
+    outcome = operator.execute("reboot_node w-1,w-2")
+
+    assert (outcome.errors[0]["code"], list_rebooted(outcome)) == ("staying-pods-lost", ["w-1"])
+    assert list_rebooted(operator.run(outcome.command)) == ["w-2"]
+
+
 def test_node_that_dies_after_its_reboot_stops_the_repetition(operator, cluster):
     fail_after_second_reboot(operator)
     cluster.power_off("w-1")
@@ -223,12 +274,11 @@ def test_node_that_dies_after_its_reboot_stops_the_repetition(operator, cluster)
 
 def test_abandoned_request_does_not_excuse_the_next_patch(operator, cluster):
     fail_after_second_reboot(operator)
-    cluster.uncordon("w-2")
     cluster.clock.time += REQUEST_LIFETIME_S
     cluster.forget_events()
 
     assert cluster.run("reboot_node w-1,w-2,cp-1")["ok"]
-    assert cluster.nodes_with("rebooted") == ["w-1", "w-2", "cp-1"]
+    assert cluster.nodes_with("rebooted") == ["w-2", "w-1", "cp-1"]
 
 
 def test_old_status_of_a_pod_is_no_proof(operator, cluster):

@@ -48,7 +48,7 @@ STEP_EVENTS = {
     "member": {"leadership moved", "voter removed", "learner removed"},
     "retire": {"wiped", "key deleted"},
     "key": {"key deleted"},
-    "hold": {"pod evicted"},
+    "budgets": {"pod evicted"},
     "patch": {"patched"},
     "leadership": {"leadership moved"},
     "reboot": {"rebooted"},

@@ -2,7 +2,7 @@
 
 An operator approves a plan by passing its digest to the command. That covers the plan's decisions
 and the losses that it showed, and nothing else. Each kind of plan lists them in ``list_decisions``:
-see ``plan.py`` in ``operations/expansion/planning``, ``removal/planning`` and ``replacement``.
+see each operation's ``plan.py``, which is in ``planning`` for an expansion and a removal.
 Messages are no decisions, because their wording varies. ``approvals`` stores the plans.
 """
 

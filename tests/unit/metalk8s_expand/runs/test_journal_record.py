@@ -52,7 +52,9 @@ def test_every_fact_about_a_node_is_stored() -> None:
         removal=journal_record.RemovalIntent("w-2"),
         unwiped="192.0.2.1",
         departure=journal_record.DepartedHost(("192.0.2.1",)),
-        reboot=journal_record.RebootRecord("request", 1.0, "uid", "patch", "boot", {"pod": "id"}),
+        reboot=journal_record.RebootRecord(
+            ("a",), 1.0, "uid", "patch", "boot", {"p": "id"}, {"p": "ns/p"}
+        ),
     )
     record = replace(EMPTY, nodes={"w-1": node})
 

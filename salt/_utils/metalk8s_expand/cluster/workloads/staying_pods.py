@@ -12,7 +12,13 @@ from metalk8s_expand.cluster.nodes.termination import is_terminating
 from metalk8s_expand.cluster.workloads import drain_rules, recovery_rules
 from metalk8s_expand.cluster.workloads.blocked_pods import Cause
 from metalk8s_expand.cluster.workloads.drain_rules import format_pod_name, get_workload, is_up
-from metalk8s_expand.cluster.workloads.loss_rules import Departure, Loss, format_scope, is_at_risk
+from metalk8s_expand.cluster.workloads.loss_rules import (
+    Departure,
+    Loss,
+    find_pod_losses,
+    format_scope,
+    is_at_risk,
+)
 from metalk8s_expand.cluster.workloads.placement import matches_labels
 from metalk8s_expand.cluster.workloads.prediction import find_losses, predict_losses
 from metalk8s_expand.platform.clock import Clock
@@ -21,6 +27,7 @@ from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import (
     NodeObject,
     PodObject,
+    Toleration,
     get_labels,
     get_name,
     get_uid,
@@ -28,8 +35,10 @@ from metalk8s_expand.platform.kubernetes.objects import (
 from metalk8s_expand.platform.messages import Command, Hint, Problem
 
 OUTAGE_TAINTS = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
-# Added to a toleration, so that its original value needs no record. This is about thirty years.
-HOLD_S = 10**9
+# A week, which is added to each toleration shorter than ``MAX_HELD_S``. Nobody would choose the
+# sum, so the original value needs no record.
+HOLD_S = 7 * 24 * 3600 + 17
+MAX_HELD_S = 4 * 3600
 
 
 class Split(NamedTuple):
@@ -111,17 +120,26 @@ def hold_pods(kube: Kube, pods: Sequence[PodObject], is_held: bool) -> None:
     """Keep Kubernetes from deleting Pods after five minutes, in which many servers do not boot."""
     for pod in pods:
         current = pod["spec"].get("tolerations") or []
-        wanted = [
-            {**each, "tolerationSeconds": max(seconds, 0) % HOLD_S + HOLD_S * is_held}
-            if (seconds := each.get("tolerationSeconds")) is not None
-            and each.get("key") in (*OUTAGE_TAINTS, None)
-            else each
-            for each in current
-        ]
+        wanted = [_extend(each, is_held) for each in current]
         if wanted != current:
             path = f"/api/v1/namespaces/{pod['metadata']['namespace']}/pods/{get_name(pod)}"
             patch = {"metadata": {"uid": get_uid(pod)}, "spec": {"tolerations": wanted}}
             kube.merge_patch(path, patch)
+
+
+def _extend(toleration: Toleration, is_held: bool) -> Toleration:
+    seconds = toleration.get("tolerationSeconds")
+    if seconds is None or toleration.get("key") not in (*OUTAGE_TAINTS, None):
+        return toleration
+    original = max(0, seconds - HOLD_S if seconds >= HOLD_S else seconds)
+    if original >= MAX_HELD_S:
+        return toleration
+    return {**toleration, "tolerationSeconds": original + HOLD_S * is_held}
+
+
+def name_precious_pods(node: str, pods: Sequence[PodObject]) -> dict[str, str]:
+    precious = [pod for pod in select_movable(pods) if any(find_pod_losses(node, pod))]
+    return {get_uid(pod): format_pod_name(pod) for pod in precious}
 
 
 def identify_containers(pods: Sequence[PodObject]) -> dict[str, str]:

@@ -18,7 +18,12 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.preflight.checks import software, system
-from metalk8s_expand.operations.preflight.checks.context import CheckContext, HostFacts, Severity
+from metalk8s_expand.operations.preflight.checks.context import (
+    CheckContext,
+    HostFacts,
+    Severity,
+    suggest_as_root,
+)
 from metalk8s_expand.operations.preflight.cluster_facts import collect_cluster_facts
 from metalk8s_expand.operations.preflight.facts_request import FactsRequest
 from metalk8s_expand.operations.preflight.findings import Finding, run_check
@@ -62,6 +67,8 @@ class NextBootCheck:
             for check in CHECKS
             if check not in skipped and (failure := run_check(host, check.value))
         ]
+        if CheckName.SERVICES not in skipped:
+            findings += _find_disabled_services(host)
         return (
             [each.as_problem for each in findings if each.severity is not Severity.UNKNOWN],
             [each.as_problem for each in findings if each.severity is Severity.UNKNOWN],
@@ -92,3 +99,20 @@ class NextBootCheck:
                 summarize_return(facts), code="host-inspection-failed", node=name
             )
         return cast("HostFacts", facts)
+
+
+def _find_disabled_services(host: CheckContext) -> list[Finding]:
+    """The check of a new host leaves this to the deployment."""
+    states = host.facts.get("services") or {}
+    return [
+        Finding(
+            host.name,
+            CheckName.SERVICES.value,
+            f"{name} is disabled",
+            "enabled",
+            suggest_as_root(f"systemctl enable {name}"),
+            code="services-disabled",
+        )
+        for name in ("kubelet", "salt-minion")
+        if name in states and states[name]["enabled"] is False and not states[name].get("masked")
+    ]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import ClassVar
 
 from metalk8s_expand.cluster.config.arguments import is_glob
@@ -89,7 +89,7 @@ class NodeRebootPlan:
 @dataclass
 class RebootPlan(BasePlan):
     request: RebootRequest
-    all_nodes: Mapping[str, NodeObject]
+    all_nodes: dict[str, NodeObject]
     removals: Removals
     # The records that still count, including those of other requests.
     records: dict[str, RebootRecord]
@@ -213,12 +213,16 @@ def plan_reboots(
 def _select_current(
     records: Mapping[str, RebootRecord], nodes: Mapping[str, NodeObject], now: float
 ) -> dict[str, RebootRecord]:
-    recent = {each.request for each in records.values() if now - each.since < REQUEST_LIFETIME_S}
+    recent = {
+        key
+        for each in records.values()
+        if now - each.since < REQUEST_LIFETIME_S
+        for key in each.requests
+    }
     return {
         name: each
         for name, each in records.items()
-        if name in nodes and get_uid(nodes[name]) == each.uid
-        if each.request in recent or (not each.is_done and cordon.is_cordoned_by_us(nodes[name]))
+        if name in nodes and get_uid(nodes[name]) == each.uid and recent.intersection(each.requests)
     }
 
 
@@ -233,14 +237,15 @@ def _select_nodes(
         node, record = plan.all_nodes[name], plan.records.get(name)
         if reason := _explain_exclusion(cluster, plan, node):
             (plan.refusals if name in named else plan.warnings).append(reason)
-        elif record and record.request == request.key and record.is_done:
+        elif record and request.key in record.requests and record.is_done:
             plan.done.append(name)
             message = "an earlier run of this command has rebooted it, so it is left out"
             plan.warnings.append(label_with_node("node-already-rebooted", name, message))
         else:
-            if record and record.request != request.key:
+            if record and request.key not in record.requests:
                 # Another command finishes a reboot, too, unless it has more to apply.
                 is_held = cordon.is_cordoned_by_us(node) and not record.is_done
+                plan.records[name] = replace(record, requests=(*record.requests, request.key))
                 if not is_held or request.options.sls not in (None, record.sls):
                     del plan.records[name]
             yield node
@@ -283,6 +288,8 @@ def _plan_node(
     if record and node_plan.is_rebooted:
         plan.losses += staying_pods.find_unrestarted(name, pods, record.containers)
         pods = []
+        message = "an earlier run has told it to reboot, so this one only finishes that"
+        plan.warnings.append(label_with_node("node-already-rebooted", name, message))
     elif boot_id is None:
         reason = Hint(
             "its minion does not run jobs; to test it: ", Command(f"salt {name} test.ping")

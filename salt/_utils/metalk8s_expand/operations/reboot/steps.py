@@ -12,7 +12,14 @@ from metalk8s_expand.cluster.hosts import boots
 from metalk8s_expand.cluster.nodes import cordon, health, roles
 from metalk8s_expand.cluster.nodes.heartbeats import HeartbeatWatch, watch_kubelet
 from metalk8s_expand.cluster.workloads import drain_rules, staying_pods
-from metalk8s_expand.cluster.workloads.loss_rules import Departure, Loss, describe_losses
+from metalk8s_expand.cluster.workloads.blocked_pods import Cause
+from metalk8s_expand.cluster.workloads.loss_rules import (
+    Consent,
+    Departure,
+    Loss,
+    LossKey,
+    describe_losses,
+)
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import has_succeeded
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.operations.preflight.next_boot import NextBootCheck
@@ -28,6 +35,7 @@ from metalk8s_expand.platform.errors import (
     ConflictError,
     DeadlineError,
     DeployError,
+    ExpandError,
     LockedError,
     PreflightError,
     QuorumError,
@@ -57,6 +65,17 @@ MINION_INTERVAL_S = 20.0
 RETRY_HINT = "fix the cause, and run the same command again"
 
 
+@dataclass(frozen=True)
+class _PatientConsent(Consent):
+    """Every reboot leaves workloads short for a while, so only those in the plan are given up."""
+
+    planned: frozenset[LossKey] = frozenset()
+
+    def covers(self, loss: Loss) -> bool:
+        is_shortage = loss.wait is not None and loss.wait.cause is Cause.REPLICA
+        return super().covers(loss) and (not is_shortage or loss.key in self.planned)
+
+
 @dataclass
 class RebootBatch(Operation):
     plan: RebootPlan = field(kw_only=True)
@@ -81,11 +100,15 @@ class Reboot:
         # Created early, so that the verification need not wait for another renewal.
         self.kubelet: HeartbeatWatch | None = None
         self._stays: dict[str, bool] = {}
-        consent = batch.plan.consent
+        planned = frozenset(loss.key for loss in batch.plan.accepted_losses)
         self.drain = Drain(
             self.run,
             Departure(plan.node, (), returns=True),
-            consent.limit_to(batch.plan.accepted_losses) if self.options.plan else consent,
+            _PatientConsent(
+                self.options.accept_loss,
+                approved=planned if self.options.plan else None,
+                planned=planned,
+            ),
             self.options.drain_timeout_s,
             Command(f"kubectl uncordon {self.name}"),
             lambda: (),
@@ -96,6 +119,11 @@ class Reboot:
 
     def list_pods(self) -> list[PodObject]:
         return self.kube.list_node_pods(self.name)
+
+    def hold_pods(self, is_held: bool) -> None:
+        pods = staying_pods.select_movable(self.list_pods())
+        with self.run.keep_alive():
+            staying_pods.hold_pods(self.kube, pods, is_held)
 
     def select_staying(self, pods: Sequence[PodObject]) -> list[PodObject]:
         """Each Pod is judged once. The plan's Nodes will do: any Pod can return to this one."""
@@ -168,24 +196,23 @@ def _claim_workloads(reboot: Reboot) -> Task[None]:
     claims[reboot.name] = present, staying
 
 
-def hold_pods(reboot: Reboot, step: StepName = StepName.HOLD) -> Task[str]:
-    """Wait until the budgets of the Pods that stay let them go down, and keep them on the node."""
+def wait_for_budgets(reboot: Reboot, step: StepName = StepName.BUDGETS) -> Task[str]:
+    """Wait until the budgets of the Pods that stay let them go down."""
     run, drain, kube = reboot.run, reboot.drain, reboot.kube
     if (yield from reboot.call(drain.has_new_pods)):
         yield from drain.evict()
 
-    def hold_if_allowed() -> list[Problem]:
+    def find_problems() -> list[Problem]:
         pods = staying_pods.select_movable(reboot.list_pods())
         if problems := staying_pods.find_budget_problems(kube, pods):
             return problems
         with run.keep_alive():
             run.workloads.add_baselines(kube, reboot.name, drain.disturbance, pods, run.base_clock)
-            staying_pods.hold_pods(kube, pods, is_held=True)
         drain.save()
         return []
 
     what = "the disruption budgets of the Pods that stay"
-    yield from reboot.wait(step, Wait(what, drain.timeout_s, code="drain-timeout"), hold_if_allowed)
+    yield from reboot.wait(step, Wait(what, drain.timeout_s, code="drain-timeout"), find_problems)
     return "their budgets allow it"
 
 
@@ -264,6 +291,7 @@ def reboot_host(reboot: Reboot) -> Task[str]:
                 reboot.new_boot_id = str(boot_id)
                 return []
             if boot_id and run.clock.monotonic() > started + SHUTDOWN_TIMEOUT_S:
+                reboot.hold_pods(False)
                 message = f"the host has not rebooted: {objection or 'its minion gave no reason'}"
                 raise DeployError(message, code="reboot-failed", hint=RETRY_HINT, retry=False)
         return [to_problem("its minion has not responded since a new boot")]
@@ -284,16 +312,28 @@ def _request_reboot(reboot: Reboot) -> Task[str]:
 
     earlier = reboot.record
     boot_id = earlier.boot_id if earlier else (yield from reboot.call(read_boot_id, "its boot ID"))
-    yield from hold_pods(reboot, StepName.REBOOT)
-    containers = staying_pods.identify_containers((yield from reboot.call(reboot.list_pods)))
-    request = earlier.request if earlier else reboot.batch.plan.request.key
-    sls = reboot.options.sls or (earlier.sls if earlier else "")
-    reboot.record = RebootRecord(request, run.clock.now(), get_uid(node), sls, boot_id, containers)
+    yield from wait_for_budgets(reboot, StepName.REBOOT)
+    pods = yield from reboot.call(reboot.list_pods)
+    reboot.record = RebootRecord(
+        earlier.requests if earlier else (reboot.batch.plan.request.key,),
+        run.clock.now(),
+        get_uid(node),
+        reboot.options.sls or (earlier.sls if earlier else ""),
+        boot_id,
+        staying_pods.identify_containers(pods),
+        staying_pods.name_precious_pods(name, pods),
+    )
     run.journal.update(name, reboot=reboot.record)
     run.journal.save()
-    yield from reboot.call(partial(_ensure_cordoned, reboot))
-    yield from guard(reboot, StepName.REBOOT)
-    run.ensure_step_can_start(StepName.REBOOT)
+    try:
+        yield from reboot.call(partial(reboot.hold_pods, True))
+        yield from reboot.call(partial(_ensure_cordoned, reboot))
+        yield from guard(reboot, StepName.REBOOT)
+        run.ensure_step_can_start(StepName.REBOOT)
+    except ExpandError:
+        with suppress(ExpandError):
+            reboot.hold_pods(False)
+        raise
     return boots.request_reboot(run.cluster.minions(resends=False), name, boot_id)
 
 
@@ -328,10 +368,7 @@ def verify_node(reboot: Reboot) -> Task[str]:
             return [to_problem("its Node still has the taint of its outage")]
         pods = reboot.list_pods()
         losses = staying_pods.find_unrestarted(name, pods, reboot.record.containers)
-        run.workloads.accept(drain.consent.select_accepted(losses))
         down = [loss for loss in losses if not drain.consent.covers(loss)]
-        if not down:
-            staying_pods.hold_pods(reboot.kube, staying_pods.select_movable(pods), is_held=False)
         return describe_losses(down)
 
     wait = Wait(
@@ -345,7 +382,25 @@ def verify_node(reboot: Reboot) -> Task[str]:
         code="node-unhealthy",
     )
     yield from reboot.wait(StepName.VERIFY, wait, find_problems)
+    yield from reboot.call(partial(reboot.hold_pods, False))
+    _report_lost_pods(reboot, (yield from reboot.call(reboot.list_pods)))
     return "healthy"
+
+
+def _report_lost_pods(reboot: Reboot, pods: Sequence[PodObject]) -> None:
+    """Nothing brings them back, so this only stops one run, before more nodes lose theirs."""
+    record = reboot.record
+    assert record
+    kept = {get_uid(pod) for pod in pods if (pod.get("status") or {}).get("phase") != "Failed"}
+    reboot.record = replace(record, precious_pods={})
+    if lost := [name for uid, name in record.precious_pods.items() if uid not in kept]:
+        reboot.run.journal.update(reboot.name, reboot=reboot.record)
+        raise DeployError(
+            "Pods that were to stay have been deleted or have failed, with any data in them",
+            code="staying-pods-lost",
+            problems=[to_problem(f"Pod {name}") for name in lost],
+            hint="find out why in their events; then run the same command again to go on",
+        )
 
 
 def uncordon_node(reboot: Reboot) -> Task[str]:
@@ -364,6 +419,9 @@ def wait_for_workloads(reboot: Reboot) -> Task[str]:
             node_registration.cordon(reboot.kube, name, keeps_drain=True)
         raise
     yield from reboot.call(partial(drain.save, is_finished=True))
+    # It may have been cordoned or down in the plan, and can now take the Pods of the next node.
+    if node := (yield from reboot.call(partial(reboot.kube.node, name))):
+        reboot.batch.plan.all_nodes[name] = node
     assert reboot.record
     done = replace(reboot.record, since=run.clock.now(), containers={}, is_done=True)
     run.journal.update(name, reboot=done)
@@ -388,7 +446,9 @@ REBOOT_STEPS = (
     _before_reboot(StepName.GUARD, guard, "check that etcd and the API work without the node"),
     _before_reboot(StepName.CORDON, cordon_node, "cordon the Node"),
     _before_reboot(StepName.DRAIN, drain_node, "evict the Pods that can move without a loss"),
-    _before_reboot(StepName.HOLD, hold_pods, "wait for the budgets of the Pods that stay"),
+    _before_reboot(
+        StepName.BUDGETS, wait_for_budgets, "wait for the budgets of the Pods that stay"
+    ),
     _before_reboot(StepName.PATCH, apply_state, "apply the state in sls", lambda n: n.saltenv),
     _before_reboot(StepName.PREFLIGHT, check_next_boot, "check that the kubelet will start again"),
     _before_reboot(

@@ -30,8 +30,8 @@ def execute_reboots(run: RunContext, settings: Settings, plan: RebootPlan) -> Re
     run.workloads.accept(plan.accepted_losses)
     # Our cordon must not revive a removal that was called off.
     run.journal.record_request(plan.removals)
-    for name in run.journal.record.reboots.keys() - plan.records.keys():
-        run.journal.update(name, reboot=None)
+    for name in run.journal.record.reboots:
+        run.journal.update(name, reboot=plan.records.get(name))
     run.journal.save()
     for in_parallel, nodes in groupby(plan.nodes, lambda node: node.may_run_in_parallel):
         tasks = {node.name: _run_node(batch, node) for node in nodes}
@@ -41,8 +41,8 @@ def execute_reboots(run: RunContext, settings: Settings, plan: RebootPlan) -> Re
     if not batch.errors:
         # The journal's last write stores this, so that only a run with a report ends the request.
         for name, record in run.journal.record.reboots.items():
-            if record.request == plan.request.key:
-                run.journal.update(name, reboot=None)
+            others = tuple(key for key in record.requests if key != plan.request.key)
+            run.journal.update(name, reboot=replace(record, requests=others) if others else None)
     reports = [batch.build_node_report(name) for name in plan.done if name in batch.errors]
     for node in plan.nodes:
         steps = tuple(step.name for step in node.steps)

@@ -129,7 +129,8 @@ class DepartedHost:
 class RebootRecord:
     """A host that was told to reboot, by a request that has not succeeded yet."""
 
-    request: str
+    # That request, and any other that has taken over. None of them reboots it again.
+    requests: tuple[str, ...]
     # When it was told, or else verified, in seconds since the epoch.
     since: float
     # The UID of its Node.
@@ -140,6 +141,8 @@ class RebootRecord:
     boot_id: str
     # From ``staying_pods.identify_containers``, until the node is done.
     containers: Mapping[str, str]
+    # The names of the Pods whose deletion would be a loss, by UID, until the node is verified.
+    precious_pods: Mapping[str, str]
     is_done: bool = False
 
 
@@ -412,8 +415,10 @@ def _parse_departure(fields: Mapping[str, Any]) -> DepartedHost:
 
 
 def _parse_reboot(fields: Mapping[str, Any]) -> RebootRecord:
-    texts = {key: str(fields[key]) for key in ("request", "uid", "sls", "boot_id")}
+    texts = {key: str(fields[key]) for key in ("uid", "sls", "boot_id")}
     return RebootRecord(
+        requests=tuple(map(str, fields["requests"])),
+        precious_pods={**fields["precious_pods"]},
         since=parse_timestamp(fields["since"]),
         containers={**fields["containers"]},
         is_done=fields["is_done"] is True,
