@@ -8,7 +8,7 @@ from metalk8s_expand.platform.errors import ConflictError
 from metalk8s_expand.platform.kubernetes.objects import get_labels
 from tests.simulation import situations, world
 from tests.simulation.cluster import METALK8S, SPARE_ADDRESS, STANDALONE
-from tests.simulation.faults import TRANSIENT, list_faults
+from tests.simulation.faults import TRANSIENT, list_changes, list_faults
 from tests.simulation.machines import MINION, Machine
 
 pytestmark = pytest.mark.heavy
@@ -390,3 +390,16 @@ def test_one_failed_request_hides_no_loss(operator, cluster):
     outcome = operator.run("remove_node w-1", choose_fault)
 
     assert (outcome.exit_code, bool(outcome.fault), outcome.events) == (5, True, [])
+
+
+def test_removal_does_not_cordon_a_node_that_was_created_after_its_plan(operator, cluster):
+    def choose_fault(positions):
+        change = (world.NODE_RECREATED, cluster.addresses["w-1"])
+        faults = [f for f in list_changes(positions) if (f.kind, f.target) == change]
+        # The last two requests are those of the cordon itself.
+        return faults[-3]
+
+    outcome = operator.run("remove_node w-1", choose_fault)
+
+    assert (outcome.errors[0]["code"], outcome.events) == ("node-deleted", [])
+    assert operator.run("remove_node w-1").exit_code == 0

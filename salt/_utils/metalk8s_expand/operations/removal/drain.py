@@ -52,8 +52,13 @@ PODS_TIMEOUT_S = 45.0
 
 
 def cordon_node(removal: Removal) -> str:
-    is_new = node_registration.cordon(removal.run.cluster.kube, removal.name)
-    return "cordoned" if is_new else NOTHING_TO_DO
+    kube, planned = removal.run.cluster.kube, removal.inventory.node
+    node = kube.node(removal.name)
+    is_other = planned and node and get_uid(node) != get_uid(planned)
+    # The intent is about the planned Node, so it would not explain a cordon on another one.
+    if is_other and not manifest.is_self_registered(node or {}):
+        node_registration.ensure_node_exists(None, removal.name)
+    return "cordoned" if node_registration.cordon(kube, removal.name) else NOTHING_TO_DO
 
 
 def drain_node(removal: Removal) -> Task[str]:
