@@ -5,6 +5,7 @@ import pytest
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned
 from metalk8s_expand.cluster.nodes.manifest import HOSTNAME_LABEL
 from metalk8s_expand.operations.reboot.plan import REQUEST_LIFETIME_S
+from metalk8s_expand.runs.journal import record
 from tests.fakes.pods import EMPTY, pod
 from tests.simulation import situations
 from tests.simulation.cluster import METALK8S
@@ -24,6 +25,12 @@ def operator(tmp_path):
 
 def list_rebooted(outcome):
     return [event.node for event in outcome.events if event.kind == "rebooted"]
+
+
+def read_journal_unseen(cluster):
+    """A request would fire the triggers again."""
+    stored = cluster.kube.objects["/api/v1/namespaces/kube-system/configmaps"][record.NAME]
+    return record.parse_config_map(stored)
 
 
 def put_budget(cluster, app, allowed):
@@ -48,6 +55,17 @@ def test_workers_go_first_and_the_leader_last(operator, cluster):
     assert [(each["code"], each["node"]) for each in report["note_details"]] == [
         ("bootstrap-node", "boot")
     ]
+
+
+def test_member_that_is_elected_at_the_last_moment_hands_over(operator, cluster):
+    def elect():
+        cluster.etcd.led_by = cluster.member("cp-1").id
+
+    cluster.when(lambda: read_journal_unseen(cluster).reboots, elect)
+
+    outcome = operator.execute("reboot_node cp-1")
+
+    assert [event.kind for event in outcome.events][-3:-1] == ["leadership moved", "rebooted"]
 
 
 def test_profiles_select_declared_nodes(cluster):

@@ -43,6 +43,8 @@ from metalk8s_expand.platform.messages import (
 )
 from metalk8s_expand.platform.salt.master import get_master_node
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
+from metalk8s_expand.runs import leadership
+from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import RebootRecord
 from metalk8s_expand.runs.plans import BasePlan, Decision, SavedPlan, build_rejection
@@ -316,8 +318,10 @@ def connect_to_etcd(cluster: ClusterContext, node: NodeObject) -> tuple[Etcd, Me
     return etcd, lambda members: find_by_node(members, get_name(node), addresses)
 
 
-def find_cluster_problems(cluster: ClusterContext, node: NodeObject) -> list[Problem]:
-    """Return why the cluster cannot do without this node for a while."""
+def find_cluster_problems(
+    cluster: ClusterContext, node: NodeObject, run: RunContext | None = None
+) -> list[Problem]:
+    """Return why the cluster cannot do without this node. A ``run`` also deposes it as leader."""
     name = get_name(node)
     etcd, find_member = connect_to_etcd(cluster, node)
     members = etcd.members()
@@ -332,4 +336,6 @@ def find_cluster_problems(cluster: ClusterContext, node: NodeObject) -> list[Pro
         others = [each for each in masters if get_name(each) != name and health.is_ready(each)]
         if not any(verification.serves_as_master(cluster, each) for each in others):
             problems.append(to_problem("no other API server is ready"))
+    if run and member and member.is_leader and not problems:
+        problems += leadership.request_transfer(run, etcd, members, member, ()).reasons
     return [label_with_node("reboot-unsafe", name, Hint(problem)) for problem in problems]

@@ -160,7 +160,9 @@ def guard(reboot: Reboot, step: StepName = StepName.GUARD) -> Task[str]:
         raise LockedError(message, code="earlier-job-running", hint="wait, and repeat the command")
     what = "the rest of the cluster to work without it"
     wait = Wait(what, CHECK_TIMEOUT_S, error=QuorumError, code="reboot-unsafe")
-    find = partial(find_cluster_problems, reboot.run.cluster, reboot.plan.node)
+    # Its member may have won an election since it handed over.
+    run = reboot.run if step is StepName.REBOOT else None
+    find = partial(find_cluster_problems, reboot.run.cluster, reboot.plan.node, run)
     yield from reboot.wait(step, wait, find)
     return "the rest of the cluster works without it"
 
