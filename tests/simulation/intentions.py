@@ -6,7 +6,11 @@ A killed command may or may not have got to record something. So the sets whose 
 
 from __future__ import annotations
 
-from metalk8s_expand.cluster.nodes.cordon import has_claimed_cordon, is_cordoned_by_us
+from metalk8s_expand.cluster.nodes.cordon import (
+    awaits_pod_test,
+    has_claimed_cordon,
+    is_cordoned_by_us,
+)
 from metalk8s_expand.runs.journal.reader import read_journal
 from tests.simulation import faults, world
 from tests.simulation.events import DESTRUCTIVE
@@ -47,9 +51,9 @@ class Intentions:
         # By node, the unfinished request that has rebooted it, and the Node's UID at that time.
         self.rebooted = {}
         self._reboot_request = None
-        # Each node's boot when a request that may be unfinished first named it.
+        # For each request that may be unfinished, the boots of its nodes when it was first made.
         self.boots_before = {}
-        self._finished_reboots = []
+        self._has_reboot_ended = False
 
     def note_call(self, function, arguments, keywords):
         """Learn from the start of a command, and from what has happened since the last one."""
@@ -70,7 +74,7 @@ class Intentions:
         names = names if isinstance(names, list) else str(names).split(",") if names else []
         names = list(map(str, names))
         if function == "reboot_node":
-            self._note_reboot_request((sorted(names), keywords.get("sls")))
+            self._note_reboot_request((sorted(set(names)), keywords.get("sls")))
         elif function in ("add_node", "expand"):
             self._named = set(names)
         elif function == "replace_node":
@@ -84,12 +88,13 @@ class Intentions:
             self._removed.pop(name, None)
 
     def _note_reboot_request(self, request):
-        for name in self._finished_reboots:
-            self.boots_before.pop(name, None)
-        self._finished_reboots = []
+        if self._has_reboot_ended:
+            self.boots_before.pop(repr(self._reboot_request), None)
+        self._has_reboot_ended = False
+        before = self.boots_before.setdefault(repr(request), {})
         for name in request[0]:
             if name in self._cluster.addresses:
-                self.boots_before.setdefault(name, self._describe_boot(name))
+                before.setdefault(name, self._describe_boot(name))
             # Another request may finish a reboot, or ask for a new one.
             if self.rebooted.get(name, [request])[0] != request:
                 del self.rebooted[name]
@@ -104,10 +109,10 @@ class Intentions:
             ended = list(filter(self.has_rebooted, set(outcome.names)))
             for name in ended:
                 del self.rebooted[name]
-            self._finished_reboots = ended if outcome.result and not outcome.fault else []
+            self._has_reboot_ended = bool(outcome.result and not outcome.fault)
 
     def has_booted(self, name):
-        return self.boots_before[name] != self._describe_boot(name)
+        return self.boots_before[repr(self._reboot_request)][name] != self._describe_boot(name)
 
     def _describe_boot(self, name):
         machine = self._cluster.machine(name)
@@ -246,7 +251,13 @@ class Intentions:
                 yield f"{event}, although nothing has taken its place"
 
     def list_successors(self):
-        return {old: new for old, new in self._successors.items() if old in self.possibly_leaving}
+        """A node that has never passed its Pod test is no working node, and may be given up."""
+        nodes = self._cluster.kube.nodes_by_name
+        return {
+            old: new
+            for old, new in self._successors.items()
+            if old in self.possibly_leaving and not awaits_pod_test(nodes.get(old, {}))
+        }
 
     def find_losses(self, outcome, wanted):
         """Yield what a command has destroyed of the ``wanted`` nodes, unless it rebuilt them."""
