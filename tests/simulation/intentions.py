@@ -94,7 +94,9 @@ class Intentions:
         before = self.boots_before.setdefault(repr(request), {})
         for name in request[0]:
             if name in self._cluster.addresses:
-                before.setdefault(name, self._describe_boot(name))
+                # A reboot that another request has left unfinished counts for this one, too.
+                is_inherited = name in self.rebooted
+                before.setdefault(name, None if is_inherited else self._describe_boot(name))
             # Another request may finish a reboot, or ask for a new one.
             if self.rebooted.get(name, [request])[0] != request:
                 del self.rebooted[name]
