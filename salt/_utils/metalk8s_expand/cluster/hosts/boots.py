@@ -41,7 +41,7 @@ def read_boot_ids(minions: Minions, names: Iterable[str]) -> dict[str, str]:
 
 
 def request_reboot(minions: Minions, name: str, boot_id: str) -> str:
-    """Return what the host has objected. It may shut down before its minion can respond."""
+    """Return the command's output, if the minion responds before the host shuts down."""
     if not _BOOT_ID.fullmatch(boot_id):
         raise DeployError("the journal has an invalid boot ID for it", node=name)
     _, returns = minions.send_job([name], REBOOT_FUNCTION, [REBOOT_COMMAND.format(boot_id)], 3.0)

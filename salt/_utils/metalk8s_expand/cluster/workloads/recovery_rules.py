@@ -107,9 +107,8 @@ def load_disturbance(node_obj: NodeObject, is_open: bool = False) -> Disturbance
         return None
     is_current = cordoned_by == cordon.describe_external_cordon(node_obj)
     is_valid = all(_NAMESPACE.fullmatch(owner.namespace) for owner in workloads)
-    return (
-        record if (is_open or (cordon.is_cordoned(node_obj) and is_current)) and is_valid else None
-    )
+    has_own_cordon = cordon.is_cordoned(node_obj) and is_current
+    return record if is_valid and (is_open or has_own_cordon) else None
 
 
 def is_working(pod: PodObject) -> bool:

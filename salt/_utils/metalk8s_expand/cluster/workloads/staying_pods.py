@@ -35,10 +35,10 @@ from metalk8s_expand.platform.kubernetes.objects import (
 from metalk8s_expand.platform.messages import Command, Hint, Problem
 
 OUTAGE_TAINTS = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
-# A week, which is added to each toleration shorter than ``MAX_HELD_S``. Nobody would choose the
-# sum, so the original value needs no record.
-HOLD_S = 7 * 24 * 3600 + 17
-MAX_HELD_S = 4 * 3600
+# A week, which is added to each toleration shorter than ``MAX_EXTENDED_S``. Nobody would choose
+# the sum, so the original value needs no record.
+EXTENSION_S = 7 * 24 * 3600 + 17
+MAX_EXTENDED_S = 4 * 3600
 
 
 class Split(NamedTuple):
@@ -48,7 +48,7 @@ class Split(NamedTuple):
 
 
 def select_movable(pods: Sequence[PodObject]) -> list[PodObject]:
-    """Return the running Pods that do not belong to the node, as those of a DaemonSet do."""
+    """Return the running Pods, except static ones and those of DaemonSets."""
     return list(filter(is_at_risk, drain_rules.select_pods_to_evict(pods)))
 
 
@@ -116,40 +116,39 @@ def find_budget_problems(kube: Kube, pods: Sequence[PodObject]) -> list[Problem]
     return problems
 
 
-def hold_pods(kube: Kube, pods: Sequence[PodObject], is_held: bool) -> None:
+def extend_tolerations(kube: Kube, pods: Sequence[PodObject], is_extended: bool) -> None:
     """Keep Kubernetes from deleting Pods after five minutes, in which many servers do not boot."""
     for pod in pods:
         current = pod["spec"].get("tolerations") or []
-        wanted = [_extend(each, is_held) for each in current]
+        wanted = [_extend(each, is_extended) for each in current]
         if wanted != current:
             path = f"/api/v1/namespaces/{pod['metadata']['namespace']}/pods/{get_name(pod)}"
             patch = {"metadata": {"uid": get_uid(pod)}, "spec": {"tolerations": wanted}}
             kube.merge_patch(path, patch)
 
 
-def _extend(toleration: Toleration, is_held: bool) -> Toleration:
+def _extend(toleration: Toleration, is_extended: bool) -> Toleration:
     seconds = toleration.get("tolerationSeconds")
     if seconds is None or toleration.get("key") not in (*OUTAGE_TAINTS, None):
         return toleration
-    original = max(0, seconds - HOLD_S if seconds >= HOLD_S else seconds)
-    if original >= MAX_HELD_S:
+    original = max(0, seconds - EXTENSION_S if seconds >= EXTENSION_S else seconds)
+    if original >= MAX_EXTENDED_S:
         return toleration
-    return {**toleration, "tolerationSeconds": original + HOLD_S * is_held}
+    return {**toleration, "tolerationSeconds": original + EXTENSION_S * is_extended}
 
 
-def name_precious_pods(node: str, pods: Sequence[PodObject]) -> dict[str, str]:
-    precious = [pod for pod in select_movable(pods) if any(find_pod_losses(node, pod))]
-    return {get_uid(pod): format_pod_name(pod) for pod in precious}
+def name_pods_at_risk(node: str, pods: Sequence[PodObject]) -> dict[str, str]:
+    at_risk = [pod for pod in select_movable(pods) if any(find_pod_losses(node, pod))]
+    return {get_uid(pod): format_pod_name(pod) for pod in at_risk}
 
 
 def identify_containers(pods: Sequence[PodObject]) -> dict[str, str]:
     """Return the end of a container's ID for each Ready Pod, by UID."""
-    return {
-        get_uid(pod): (pod["status"].get("containerStatuses") or [{}])[0].get("containerID", "")[
-            -8:
-        ]
-        for pod in filter(is_up, pods)
-    }
+    containers = {}
+    for pod in filter(is_up, pods):
+        first, *_ = pod["status"].get("containerStatuses") or [{}]
+        containers[get_uid(pod)] = first.get("containerID", "")[-8:]
+    return containers
 
 
 def find_unrestarted(node: str, pods: Sequence[PodObject], before: Mapping[str, str]) -> list[Loss]:

@@ -321,7 +321,10 @@ def connect_to_etcd(cluster: ClusterContext, node: NodeObject) -> tuple[Etcd, Me
 def find_cluster_problems(
     cluster: ClusterContext, node: NodeObject, run: RunContext | None = None
 ) -> list[Problem]:
-    """Return why the cluster cannot do without this node. A ``run`` also deposes it as leader."""
+    """Return why the cluster cannot do without this node.
+
+    With a ``run``, an etcd leader is also asked to step down, and is a problem until it has.
+    """
     name = get_name(node)
     etcd, find_member = connect_to_etcd(cluster, node)
     members = etcd.members()

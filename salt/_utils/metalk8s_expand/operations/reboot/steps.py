@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from metalk8s_expand.cluster.hosts import boots
 from metalk8s_expand.cluster.nodes import cordon, health, roles
@@ -66,7 +66,7 @@ RETRY_HINT = "fix the cause, and run the same command again"
 
 
 @dataclass(frozen=True)
-class _PatientConsent(Consent):
+class _RebootConsent(Consent):
     """Every reboot leaves workloads short for a while, so only those in the plan are given up."""
 
     planned: frozenset[LossKey] = frozenset()
@@ -76,11 +76,23 @@ class _PatientConsent(Consent):
         return super().covers(loss) and (not is_shortage or loss.key in self.planned)
 
 
+class _Claim(NamedTuple):
+    """The workloads and disruption budgets of a node's Pods."""
+
+    of_all_pods: set[str]
+    of_staying_pods: set[str]
+
+    def conflicts_with(self, other: _Claim) -> bool:
+        return bool(
+            self.of_all_pods & other.of_staying_pods or self.of_staying_pods & other.of_all_pods
+        )
+
+
 @dataclass
 class RebootBatch(Operation):
     plan: RebootPlan = field(kw_only=True)
-    # By node in progress: the workloads and budgets of all its Pods, and of those that stay.
-    claims: dict[str, tuple[set[str], set[str]]] = field(default_factory=dict)
+    # By node in progress.
+    claims: dict[str, _Claim] = field(default_factory=dict)
     done: list[str] = field(default_factory=list)
 
     @cached_property
@@ -104,7 +116,7 @@ class Reboot:
         self.drain = Drain(
             self.run,
             Departure(plan.node, (), returns=True),
-            _PatientConsent(
+            _RebootConsent(
                 self.options.accept_loss,
                 approved=planned if self.options.plan else None,
                 planned=planned,
@@ -120,10 +132,10 @@ class Reboot:
     def list_pods(self) -> list[PodObject]:
         return self.kube.list_node_pods(self.name)
 
-    def hold_pods(self, is_held: bool) -> None:
+    def extend_tolerations(self, is_extended: bool) -> None:
         pods = staying_pods.select_movable(self.list_pods())
         with self.run.keep_alive():
-            staying_pods.hold_pods(self.kube, pods, is_held)
+            staying_pods.extend_tolerations(self.kube, pods, is_extended)
 
     def select_staying(self, pods: Sequence[PodObject]) -> list[PodObject]:
         """Each Pod is judged once. The plan's Nodes will do: any Pod can return to this one."""
@@ -186,16 +198,16 @@ def _claim_workloads(reboot: Reboot) -> Task[None]:
         budgets = {get_uid(budget) for _, budget in staying_pods.match_budgets(reboot.kube, pods)}
         return budgets | {str(drain_rules.get_workload(pod)) for pod in pods}
 
-    def read_claims() -> tuple[set[str], set[str]]:
+    def read_claim() -> _Claim:
         pods = staying_pods.select_movable(reboot.list_pods())
-        return name_claims(pods), name_claims(reboot.select_staying(pods))
+        return _Claim(name_claims(pods), name_claims(reboot.select_staying(pods)))
 
-    present, staying = yield from reboot.call(read_claims)
-    while any(present & others[1] or staying & others[0] for others in claims.values()):
+    claim = yield from reboot.call(read_claim)
+    while any(map(claim.conflicts_with, claims.values())):
         yield NEXT_TURN
     if reboot.batch.errors:
         raise StoppedError("it was not drained, because another node has failed", hint=RETRY_HINT)
-    claims[reboot.name] = present, staying
+    claims[reboot.name] = claim
 
 
 def wait_for_budgets(reboot: Reboot, step: StepName = StepName.BUDGETS) -> Task[str]:
@@ -276,10 +288,10 @@ def transfer_leadership(reboot: Reboot) -> Task[str]:
 def reboot_host(reboot: Reboot) -> Task[str]:
     run, name = reboot.run, reboot.name
     reboot.kubelet = yield from reboot.call(partial(watch_kubelet, reboot.kube, name))
-    objection = "" if reboot.plan.is_rebooted else (yield from _request_reboot(reboot))
+    output = "" if reboot.plan.is_rebooted else (yield from _request_reboot(reboot))
     assert reboot.record
     old_id, started = reboot.record.boot_id, run.clock.monotonic()
-    query_at = started if objection else started + MINION_INTERVAL_S
+    query_at = started if output else started + MINION_INTERVAL_S
 
     def find_problems() -> list[Problem]:
         nonlocal query_at
@@ -293,8 +305,8 @@ def reboot_host(reboot: Reboot) -> Task[str]:
                 reboot.new_boot_id = str(boot_id)
                 return []
             if boot_id and run.clock.monotonic() > started + SHUTDOWN_TIMEOUT_S:
-                reboot.hold_pods(False)
-                message = f"the host has not rebooted: {objection or 'its minion gave no reason'}"
+                reboot.extend_tolerations(False)
+                message = f"the host has not rebooted: {output or 'its minion gave no reason'}"
                 raise DeployError(message, code="reboot-failed", hint=RETRY_HINT, retry=False)
         return [to_problem("its minion has not responded since a new boot")]
 
@@ -323,18 +335,18 @@ def _request_reboot(reboot: Reboot) -> Task[str]:
         reboot.options.sls or (earlier.sls if earlier else ""),
         boot_id,
         staying_pods.identify_containers(pods),
-        staying_pods.name_precious_pods(name, pods),
+        staying_pods.name_pods_at_risk(name, pods),
     )
     run.journal.update(name, reboot=reboot.record)
     run.journal.save()
     try:
-        yield from reboot.call(partial(reboot.hold_pods, True))
+        yield from reboot.call(partial(reboot.extend_tolerations, True))
         yield from reboot.call(partial(_ensure_cordoned, reboot))
         yield from guard(reboot, StepName.REBOOT)
         run.ensure_step_can_start(StepName.REBOOT)
     except ExpandError:
         with suppress(ExpandError):
-            reboot.hold_pods(False)
+            reboot.extend_tolerations(False)
         raise
     return boots.request_reboot(run.cluster.minions(resends=False), name, boot_id)
 
@@ -384,7 +396,7 @@ def verify_node(reboot: Reboot) -> Task[str]:
         code="node-unhealthy",
     )
     yield from reboot.wait(StepName.VERIFY, wait, find_problems)
-    yield from reboot.call(partial(reboot.hold_pods, False))
+    yield from reboot.call(partial(reboot.extend_tolerations, False))
     _report_lost_pods(reboot, (yield from reboot.call(reboot.list_pods)))
     return "healthy"
 
@@ -394,8 +406,8 @@ def _report_lost_pods(reboot: Reboot, pods: Sequence[PodObject]) -> None:
     record = reboot.record
     assert record
     kept = {get_uid(pod) for pod in pods if (pod.get("status") or {}).get("phase") != "Failed"}
-    reboot.record = replace(record, precious_pods={})
-    if lost := [name for uid, name in record.precious_pods.items() if uid not in kept]:
+    reboot.record = replace(record, pods_at_risk={})
+    if lost := [name for uid, name in record.pods_at_risk.items() if uid not in kept]:
         reboot.run.journal.update(reboot.name, reboot=reboot.record)
         raise DeployError(
             "Pods that were to stay have been deleted or have failed, with any data in them",

@@ -352,9 +352,13 @@ def ensure_node_exists(response: NodeObject | None, name: str) -> None:
     The error is retryable: the next attempt recreates the Node, or finds nothing to change.
     """
     if response is None:
-        raise ConflictError(
-            "the Node was deleted at the same time",
-            code="node-deleted",
-            node=name,
-            hint="run the same command again",
-        )
+        raise build_deletion_error(name)
+
+
+def build_deletion_error(name: str) -> ConflictError:
+    return ConflictError(
+        "the Node was deleted at the same time",
+        code="node-deleted",
+        node=name,
+        hint="run the same command again",
+    )

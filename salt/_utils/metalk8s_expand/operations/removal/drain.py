@@ -57,7 +57,7 @@ def cordon_node(removal: Removal) -> str:
     is_other = planned and node and get_uid(node) != get_uid(planned)
     # The intent is about the planned Node, so it would not explain a cordon on another one.
     if is_other and not manifest.is_self_registered(node or {}):
-        node_registration.ensure_node_exists(None, removal.name)
+        raise node_registration.build_deletion_error(removal.name)
     return "cordoned" if node_registration.cordon(kube, removal.name) else NOTHING_TO_DO
 
 

@@ -142,7 +142,7 @@ class RebootRecord:
     # From ``staying_pods.identify_containers``, until the node is done.
     containers: Mapping[str, str]
     # The names of the Pods whose deletion would be a loss, by UID, until the node is verified.
-    precious_pods: Mapping[str, str]
+    pods_at_risk: Mapping[str, str]
     is_done: bool = False
 
 
@@ -418,7 +418,7 @@ def _parse_reboot(fields: Mapping[str, Any]) -> RebootRecord:
     texts = {key: str(fields[key]) for key in ("uid", "sls", "boot_id")}
     return RebootRecord(
         requests=tuple(map(str, fields["requests"])),
-        precious_pods={**fields["precious_pods"]},
+        pods_at_risk={**fields["pods_at_risk"]},
         since=parse_timestamp(fields["since"]),
         containers={**fields["containers"]},
         is_done=fields["is_done"] is True,
