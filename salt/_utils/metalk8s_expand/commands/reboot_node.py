@@ -20,12 +20,7 @@ from metalk8s_expand.operations.reboot.steps import REBOOT_STEPS
 from metalk8s_expand.operations.reboot.workflow import execute_reboots
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.formatting import format_count
-from metalk8s_expand.platform.console.messages import (
-    group_rows,
-    load_error,
-    render_error,
-    render_warnings,
-)
+from metalk8s_expand.platform.console.messages import group_rows, render_error, render_warnings
 from metalk8s_expand.platform.console.text import (
     Block,
     Row,
@@ -124,7 +119,7 @@ def _render_plan(
 
     blocks = [build_text_block(Segment(f"Reboot of {plan.request.selection}", "title"))]
     if error:
-        return blocks + render_error(load_error(error.as_dict()))
+        return blocks + render_error(error)
     if plan.nodes:
         groups = group_rows(plan.nodes, lambda node: (node.name, describe(node)))
         rows = tuple((label, *describe(group[0])) for label, group in groups)
