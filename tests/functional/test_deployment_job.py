@@ -19,6 +19,8 @@ Call a runner:
   salt.runner:
     - name: test.arg
     - rendered: {{ salt.saltutil.runner("test.arg", arg=[node])["args"] | json }}
+Ask which minions are up:
+  salt.runner: [name: test.arg, up: {{ salt.saltutil.runner("manage.up") | json }}]
 Call a wheel function:
   salt.runner:
     - name: salt.cmd
@@ -110,6 +112,7 @@ def test_orchestration_reaches_runners_the_wheel_a_minion_and_another_orchestrat
     [states] = outcome.data["result"]["data"].values()
     changes = {key.split("_|-")[1]: state["changes"] for key, state in states.items()}
     assert changes["Call a runner"]["return"]["kwargs"]["rendered"] == [MINION]
+    assert changes["Ask which minions are up"]["return"]["kwargs"]["up"] == [MINION]
     assert changes["Call a wheel function"]["return"]["return"] == {"minions": [MINION]}
     assert changes["Call a function on the minion"]["ret"] == {MINION: "echoed"}
     assert "Change the host" in json.dumps(changes["Apply states on the minion"]["ret"][MINION])

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from metalk8s_expand.platform.salt import no_op_states, orchestration_result
+from metalk8s_expand.platform.salt import no_op_states, orchestration_result, presence
 from tests import extension, old_salt
 from tests.functional.test_metalk8s_tree import PREPARED, run
 
@@ -24,6 +24,14 @@ last:
   file.touch: [name: MARKER, require: [salt: kill, module: restart]]
 on failure:
   test.fail_without_changes: [onfail: [salt: kill]]
+"""
+# A runner call returns its arguments, instead of asking a master.
+SALTUTIL = """
+def is_running(function):
+    return []
+
+def runner(name, **keywords):
+    return keywords
 """
 PROGRAM = """
 import time
@@ -63,15 +71,18 @@ def test_no_ops_do_nothing_and_satisfy_their_dependents(tmp_path):
 def apply(request, tmp_path):
     """Return a function that applies an SLS with no-ops, and returns the names and results."""
     programs = old_salt.find_programs() if request.param == "3002" else Path(sys.executable).parent
-    for name in ("tree", "states"):
+    for name in ("tree", "states", "modules"):
         (tmp_path / name).mkdir()
     (tmp_path / f"tree/{no_op_states.SLS}.sls").write_text(no_op_states.SOURCE)
+    (tmp_path / f"tree/{presence.SLS}.sls").write_text(presence.SOURCE)
+    (tmp_path / "modules/saltutil.py").write_text(SALTUTIL)
     (tmp_path / "states/unrelated.py").write_text(f"open('{tmp_path}/loaded', 'w').close()")
     options = {
         "id": "boot",
         "root_dir": str(tmp_path),
         "file_roots": {"base": [str(tmp_path / "tree")]},
         "states_dirs": [str(tmp_path / "states")],
+        "module_dirs": [str(tmp_path / "modules")],
         "enable_fqdns_grains": False,
     }
     (tmp_path / "minion").write_text(json.dumps(options))
@@ -79,8 +90,9 @@ def apply(request, tmp_path):
     def apply(sls, no_ops):
         (tmp_path / "tree/deploy.sls").write_text(sls)
         salt_call = [programs / "salt-call", "--local", "--out=json", f"--config-dir={tmp_path}"]
-        pillar = json.dumps({no_op_states.PILLAR_KEY: no_ops})
-        command = [*salt_call, "state.sls", f"deploy,{no_op_states.SLS}", f"pillar={pillar}"]
+        pillar = json.dumps({no_op_states.PILLAR_KEY: no_ops, "orchestrate": {"node_name": "w-1"}})
+        mods = f"{presence.SLS},deploy,{no_op_states.SLS}"
+        command = [*salt_call, "state.sls", mods, f"pillar={pillar}"]
         result = subprocess.run(command, capture_output=True, text=True, timeout=240, check=False)
         assert result.stdout, result.stderr
         states = orchestration_result.parse_states(json.loads(result.stdout))
@@ -137,3 +149,16 @@ kill: test.fail_with_changes
     results = apply(sls, ["restart", "kill"])
 
     assert dict(results) == {"failed": False, "restart": True, "dependent": True, "kill": True}
+
+
+@pytest.mark.parametrize("runner", ["salt.saltutil.runner", "salt['saltutil.runner']"])
+def test_template_asks_only_the_node_whether_its_minion_is_up(apply, runner):
+    sls = """
+all {{ RUNNER("manage.up").get("tgt") | join }}: test.nop
+some {{ RUNNER("manage.up", tgt="cp-*").get("tgt") }}: test.nop
+other {{ RUNNER("manage.down").get("tgt") }}: test.nop
+"""
+
+    results = apply(sls.replace("RUNNER", runner), [])
+
+    assert {name for name, _ in results} >= {"all w-1", "some cp-*", "other None"}

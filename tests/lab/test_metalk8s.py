@@ -373,7 +373,7 @@ def test_kubelet_behind_a_firewall_is_not_healthy() -> None:
 @pytest.mark.full
 @keeps(four_nodes)
 def test_plan_warns_about_a_minion_that_is_down() -> None:
-    """MetalK8s's deployment updates the mine of every minion, and waits for one that is down."""
+    """A new master has to be added to the API proxy of every node."""
     with stopped_minion("infra-1"):
         code, plan, _ = runner("plan", "nodes=cp-2", timeout=900)
         assert (code, plan["refusal"]) == (0, None), plan

@@ -301,31 +301,30 @@ class TestMinionThatIsDown:
         assert cluster.expand()["unchanged"] is True
 
     @pytest.mark.parametrize("deployment", [METALK8S, STANDALONE])
-    def test_plan_of_a_deployment_warns_about_it(self, tmp_path, deployment):
+    def test_plan_warns_about_it_if_a_master_joins(self, tmp_path, deployment):
         cluster = create_cluster(tmp_path, deployment, ["w-1"])
         cluster.keys.add("gone", "key")
         cluster.minions.asked.clear()
         assert cluster.plan()["warnings"] == []
         assert "gone" not in str(cluster.minions.asked)
-        cluster.declare("w-2")
+        cluster.declare("cp-1")
 
         plan = cluster.plan()
 
         [warning] = [text for text in plan["warnings"] if "do not respond" in text]
         assert (plan["refusal"], "gone" in warning) == (None, True)
-        assert (" s or more" in warning) == (deployment == METALK8S)
 
     def test_warning_suggests_expand_for_a_declared_node(self, cluster):
-        cluster.declare("w-3")
+        cluster.declare("cp-3")
         cluster.stop("w-2", MINION)
 
-        assert f"{PREFIX}expand w-2" in str(cluster.plan("w-3")["warnings"])
-        assert f"{PREFIX}expand w-2" not in str(cluster.plan("w-2,w-3")["warnings"])
+        assert f"{PREFIX}expand w-2" in str(cluster.plan("cp-3")["warnings"])
+        assert f"{PREFIX}expand w-2" not in str(cluster.plan("w-2,cp-3")["warnings"])
 
     def test_check_that_fails_is_only_a_warning(self, tmp_path):
         cluster = create_cluster(tmp_path, STANDALONE, ())
         cluster.keys.add("gone", "key")
-        cluster.declare("w-1")
+        cluster.declare("cp-1")
         run_job = cluster.minions.run_job
 
         def fail(minions, *arguments, **keywords):

@@ -342,9 +342,11 @@ class TestPreparedHosts:
 
     def test_host_that_is_off_is_neither_to_be_added_nor_unhealthy(self, cluster):
         cluster.power_off("w-3")
+        cluster.declare("cp-3")
 
-        warnings = cluster.plan("w-4")["warning_details"]
-        del cluster.pillar["nodes"]["w-3"], cluster.pillar["nodes"]["w-4"]
+        warnings = cluster.plan("cp-3")["warning_details"]
+        for name in ("cp-3", "w-3", "w-4"):
+            del cluster.pillar["nodes"][name]
 
         commands = [line for each in warnings for line in each["commands"] if "w-3" in line]
         assert commands == [f"{PREFIX}remove_node w-3 force=True"]

@@ -8,6 +8,7 @@ A job is a list of stages and not a generator, because generators cannot be copi
 
 from __future__ import annotations
 
+import fnmatch
 from dataclasses import dataclass, field
 
 from metalk8s_expand.cluster.etcd import learner, quorum
@@ -19,12 +20,14 @@ from metalk8s_expand.deployments.standalone import proxies
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.platform.errors import DeployError, ExpandError
 from metalk8s_expand.platform.salt.keys import ACCEPTED
+from metalk8s_expand.platform.salt.no_op_states import OVERRIDES_KEY
 from tests.fakes.nodes import forget_cordon_manager
 from tests.simulation.machines import API_SERVER, ETCD, KUBELET
 
 KILL_CONTROLLER_MANAGER_STATE = "Kill kube-controller-manager on all master nodes"
 RESTART_COREDNS_STATE = "Restart CoreDNS pods"
 REGISTER_ETCD_STATE = "Register the node into etcd cluster"
+MINE_STATE = "Refresh the mine"
 UNCORDON_STATE = "Uncordon the node"
 NO_ENDPOINT = "Rendering SLS failed: Jinja variable list object has no element 0"
 PREPARATION_S = 20
@@ -209,7 +212,10 @@ class MetalK8sDeployment(Job):
         self.cluster.minions.cached_grains[self.node] = {"metalk8s": {"control_plane_ip": address}}
 
     def _cordon(self):
-        self.cluster.minions.mine[self.node] = self.machine.address
+        minions = self.cluster.minions
+        target = self.options.get(OVERRIDES_KEY, {}).get(MINE_STATE, {}).get("tgt", "*")
+        minions.asked.append((fnmatch.filter(minions.accepted(), target), "mine.update", []))
+        minions.mine[self.node] = self.machine.address
         node = self.read_node()
         if not cordon.is_cordoned(node):
             node["spec"]["unschedulable"] = True

@@ -289,6 +289,7 @@ READS = {
     "file.read": lambda machine: f"{machine.host_key} root@localhost\n",
     "metalk8s_checks.node": lambda machine: machine.conflict or True,
     "metalk8s_expand_host.connect": lambda machine: {},
+    "mine.update": lambda machine: True,
     "saltutil.kill_job": lambda machine: True,
     "saltutil.running": lambda machine: [],
     "test.ping": lambda machine: True,

@@ -5,7 +5,7 @@ A deployment describes itself with this data. The expansion plans and acts on it
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypedDict
 
@@ -77,7 +77,7 @@ class Adjustments:
     timeouts: Mapping[str, int] = field(default_factory=dict)
     # IDs of the states that use salt-ssh.
     over_ssh: tuple[str, ...] = ()
-    # IDs of the states that update the mine of every minion.
+    # IDs of the states that update the mine of every minion. A run limits them to the node.
     mine_updates: tuple[str, ...] = ()
     # None if the host cannot be prepared ahead of its deployment.
     preparation: PreparationStates | None = None
@@ -97,9 +97,7 @@ class Adjustments:
         replaced_states = {VERIFY_DAEMON_SETS: self.skipped, RESTART_COREDNS: self.deferred}
         return tuple(work for work, states in replaced_states.items() if states)
 
-    def build_overrides(
-        self, is_prepared: bool, blacked_out: Sequence[str] = ()
-    ) -> dict[str, dict[str, object]]:
+    def build_overrides(self, node: str, is_prepared: bool) -> dict[str, dict[str, object]]:
         """Return the arguments that replace those of the states, by state ID."""
         overrides: dict[str, dict[str, object]] = {}
         if is_prepared and self.preparation:
@@ -109,12 +107,8 @@ class Adjustments:
         for state_id in self.over_ssh:
             # After a failure, the later states would wait minutes for a minion that is not there.
             overrides.setdefault(state_id, {})["failhard"] = True
-        for state_id in self.mine_updates if blacked_out else ():
-            # Such a minion keeps its entry in the mine, as one that is down does. Salt's
-            # fail_minions would not excuse the exit code with which it rejects the job.
-            overrides.setdefault(state_id, {}).update(
-                tgt=f"* and not L@{','.join(blacked_out)}", tgt_type="compound"
-            )
+        for state_id in self.mine_updates:
+            overrides.setdefault(state_id, {})["tgt"] = node
         return overrides
 
     def as_dict(self) -> AdjustmentsData:
@@ -160,8 +154,8 @@ class Traits:
     runs_in_upgrades: bool = False
     # The component that may report on each node's Pod network, if there is one.
     network_monitor: str = ""
-    # Whether each minion that is down delays them.
-    waits_for_all_minions: bool = False
+    # Whether they send jobs to every minion, unless they are adjusted.
+    targets_all_minions: bool = False
     # The state that starts the kubelet. The states after it send no events, so it seems to be
     # running for as long as they wait for the node.
     join_state: str = ""

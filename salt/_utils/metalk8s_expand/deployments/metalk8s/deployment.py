@@ -115,7 +115,7 @@ TRAITS = Traits(
     uses_salt_ssh=True,
     runs_in_upgrades=True,
     network_monitor=NETWORK_MONITOR,
-    waits_for_all_minions=True,
+    targets_all_minions=True,
     activities={
         "metalk8s.check_pillar_keys": "waiting for the minion to respond with its pillar",
         "metalk8s_saltutil.accept_minion": "accepting the minion's key",

@@ -642,7 +642,7 @@ def _record_states(
         # Jobs for all minions also reach the hosts that were waiting to join at that time.
         if node_plan := expansion.plans.get(name):
             has_waited = node_plan.is_prepared or node_plan.prepares_ahead
-            return not (has_waited and node_plan.traits.waits_for_all_minions)
+            return not (has_waited and node_plan.traits.targets_all_minions)
         return name not in list_prepared()
 
     for state in orchestration_result.parse_states(result, is_node):

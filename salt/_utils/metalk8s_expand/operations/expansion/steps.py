@@ -52,7 +52,6 @@ from metalk8s_expand.platform.clock import Task, Wait, poll_problems, retry
 from metalk8s_expand.platform.errors import QuorumError
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject
 from metalk8s_expand.platform.messages import Hint, Problem, Text
-from metalk8s_expand.platform.salt.blackout import BLACKOUT_CODE
 from metalk8s_expand.platform.salt.no_op_states import OVERRIDES_KEY
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, PREPARATION
 from metalk8s_expand.runs.drain import Drain
@@ -230,10 +229,7 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     yield from expansion.hosts.ensure_only_host(node, StepName.DEPLOY, is_prepared)
     expansion.run.ensure_alone()
     _set_up_salt_ssh(expansion, node)
-    blacked_out = [
-        each.node for each in expansion.notes if each.code == BLACKOUT_CODE and each.node
-    ]
-    if overrides := adjustments.build_overrides(is_prepared, blacked_out):
+    if overrides := adjustments.build_overrides(node.name, is_prepared):
         options[OVERRIDES_KEY] = overrides
     if is_prepared and (preparation := adjustments.preparation):
         no_ops += preparation.repeated

@@ -183,9 +183,9 @@ def execute_expansion(planned: PlannedExpansion) -> OperationResult:
     run.workloads.accept(changing.accepted_losses)
     already_unready = find_unready_pods(run, changing)
 
-    # Deploy last, after minions have been reconnected: a deployment may wait for every minion that
-    # is down.
+    # Deploy last, after minions have been reconnected: a deployment may need them.
     schedule(expansion, undrained.without(changing.deploying))
+    refresh_mine(expansion, changing)
     try:
         scheduling.deploy_nodes(expansion, undrained.only(changing.deploying))
         schedule(expansion, changing.only(changing.draining))
@@ -349,6 +349,21 @@ def take_snapshot_if_needed(expansion: Expansion, plan: Plan) -> None:
     if expansion.snapshot is not None:
         expansion.phases.record(PhaseName.SNAPSHOT, started)
     run.lock.check()
+
+
+def refresh_mine(expansion: Expansion, plan: Plan) -> None:
+    """Update the entries that the deployments read, because each one updates only its own node's.
+
+    This comes before them, since on Salt 3006.27 an update can stall a minion's state for a minute.
+    The returns are not awaited: a deployment reads the mine only after its own node's update and
+    further jobs, and a minion that is down keeps its entry.
+    """
+    if not any(each.adjustments.mine_updates for each in plan.nodes):
+        return
+    minions = expansion.run.cluster.minions()
+    with expansion.attempt("the refresh of the Salt mine"):
+        if idle := minions.accepted(plan.mine_sources).difference(expansion.run.busy):
+            minions.send_job(sorted(idle), "mine.update", [], timeout_s=0)
 
 
 def create_salt_ssh_files(run: RunContext, plan: Plan) -> None:

@@ -15,6 +15,7 @@ from metalk8s_expand.platform.salt import (
     generated_sls,
     no_op_states,
     orchestration_result,
+    presence,
     running_jobs,
 )
 from metalk8s_expand.platform.salt.event_bus import StateEvents
@@ -85,7 +86,8 @@ class Orchestrations:
         mods = [ROSTER_SLS, sls]
         generated_sls.store(self._opts, ROSTER_SLS, ROSTER_SOURCE)
         if no_ops or no_op_states.OVERRIDES_KEY in orchestrate:
-            mods.append(no_op_states.SLS)
+            mods = [ROSTER_SLS, presence.SLS, sls, no_op_states.SLS]
+            generated_sls.store(self._opts, presence.SLS, presence.SOURCE)
             generated_sls.store(self._opts, no_op_states.SLS, no_op_states.SOURCE)
             job_pillar[no_op_states.PILLAR_KEY] = list(no_ops)
         options.update(generated_sls.build_options(self._opts, saltenv))

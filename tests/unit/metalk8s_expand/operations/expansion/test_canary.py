@@ -135,6 +135,16 @@ class TestLegacyDetector:
         metalk8s.monitor_pod_network()
         return metalk8s
 
+    def test_mine_is_refreshed_for_all_its_peers(self, legacy):
+        legacy.add("w-1")
+        legacy.declare("w-2")
+        legacy.minions.asked.clear()
+
+        assert legacy.expand()["retcode"] == 0
+
+        updates = [names for names, job, _ in legacy.minions.asked if job == "mine.update"]
+        assert updates == [["boot", "w-1"], ["w-2"]]
+
     def test_isolated_canary_stops_the_batch(self, legacy):
         legacy.declare("w-1", "w-2", "w-3", pod_network="True")
 

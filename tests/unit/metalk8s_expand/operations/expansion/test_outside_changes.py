@@ -1,10 +1,7 @@
 """A run recognizes what an operator has done to a minion or a member, and names the repair."""
 
 import pytest
-from salt.config import DEFAULT_MASTER_OPTS
-from salt.utils.minions import CkMinions
 
-from metalk8s_expand.platform.salt.no_op_states import OVERRIDES_KEY
 from tests.results import error_of
 from tests.simulation.cluster import Cluster
 
@@ -18,32 +15,16 @@ def site(tmp_path, child_processes, simulation):
     return Cluster(tmp_path)
 
 
-@pytest.mark.parametrize("selection", ["w-2", "w-1,w-2"])
+@pytest.mark.parametrize("selection", ["cp-1", "w-1,cp-1"])
 def test_minion_in_blackout_does_not_count_as_down(site, selection):
     site.add("w-1")
-    site.declare("w-2")
+    site.declare("cp-1")
     site.minions.answers["w-1", "test.ping"] = BLACKOUT
 
-    [warning] = site.expand(selection, dry_run=True)["warning_details"]
+    warnings = site.expand(selection, dry_run=True)["warning_details"]
 
-    assert (warning["code"], warning["node"]) == ("minion-blackout", "w-1")
-
-
-def test_deployment_leaves_a_minion_in_blackout_out_of_the_mine_update(site, tmp_path):
-    site.add("w-1")
-    site.declare("w-2")
-    site.minions.answers["w-1", "test.ping"] = BLACKOUT
-    keys = tmp_path / "keys" / "minions"
-    keys.mkdir(parents=True)
-    for name in ("boot", "w-1", "w-2"):
-        (keys / name).touch()
-    master = {**DEFAULT_MASTER_OPTS, "pki_dir": str(keys.parent), "cachedir": str(tmp_path)}
-
-    assert site.expand("w-2")["retcode"] == 0
-
-    state = site.deployments[-1].options[OVERRIDES_KEY]["Refresh the mine"]
-    targets = CkMinions(master).check_minions(state["tgt"], state["tgt_type"])
-    assert sorted(targets["minions"]) == ["boot", "w-2"]
+    assert ("minion-blackout", "w-1") in [(each["code"], each["node"]) for each in warnings]
+    assert "salt-key" not in str(warnings)
 
 
 def test_minion_in_blackout_is_not_restarted(site):

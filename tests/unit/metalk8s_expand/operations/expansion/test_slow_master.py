@@ -114,7 +114,7 @@ def test_jobs_of_the_node_get_a_long_timeout(site):
     overrides = site.deployments[0].options[OVERRIDES_KEY]
     assert {"timeout": 300} in states["Set grains"]["salt.state"]
     assert overrides["Set grains"] == {"timeout": 300}
-    assert "Refresh the mine" not in overrides
+    assert "timeout" not in overrides["Refresh the mine"]
 
 
 @pytest.mark.parametrize(("timeouts", "retcode"), [(20, 0), (1000, 4)])

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import prepared_hosts
-from metalk8s_expand.cluster.nodes import health, termination
+from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_deployment
 from metalk8s_expand.cluster.nodes.heartbeats import find_unresponsive_kubelets
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
@@ -220,8 +220,15 @@ def describe_unresponsive_minions(
     plan: Plan,
     replaced: str,
 ) -> list[Problem]:
-    """Warn about the minions that delay a deployment's jobs for all minions, or reject them."""
-    if not plan.deploying:
+    """Warn about the minions that do not respond, if the run sends jobs to all of them.
+
+    It does so for the API proxies when a master joins, and in a deployment that is not adjusted.
+    """
+    deploying = plan.only(plan.deploying).nodes
+    targets_all = any(
+        each.traits.targets_all_minions and not each.adjustments.mine_updates for each in deploying
+    )
+    if not targets_all and not any(roles.MASTER in each.node.roles for each in deploying):
         return []
     minions = cluster.minions()
     planned_names = {node_plan.name for node_plan in plan.nodes}
@@ -231,15 +238,14 @@ def describe_unresponsive_minions(
     except ExpandError as error:
         return [to_problem(f"cannot check whether all minions respond: {error.message}")]
     unresponsive = [name for name in reasons if reasons[name] is not Silence.BLACKOUT]
-    targets_all = any(node_plan.traits.waits_for_all_minions for node_plan in plan.nodes)
     blacked_out = [name for name in reasons if reasons[name] is Silence.BLACKOUT]
     blacked_out += [
         node_plan.name
         for node_plan in plan.nodes
         if any(problem.code == BLACKOUT_CODE for problem in node_plan.problems)
     ]
-    notice = "its minion is in blackout mode, so deployments cannot update its entry in the mine"
-    warnings = [label_with_node(BLACKOUT_CODE, name, notice) for name in blacked_out if targets_all]
+    notice = "its minion is in blackout mode, so it rejects the run's jobs"
+    warnings = [label_with_node(BLACKOUT_CODE, name, notice) for name in blacked_out]
     if not unresponsive:
         return warnings
 

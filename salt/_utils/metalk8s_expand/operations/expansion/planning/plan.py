@@ -388,6 +388,8 @@ class Plan(BasePlan):
     verified_roles: Mapping[str, Sequence[str]] = field(default_factory=dict)
     # The state of the Pod network, if it is monitored and nodes are about to enter service.
     pod_network: PodNetworkStatus | None = None
+    # The minions whose entries in the Salt mine the deployments read.
+    mine_sources: frozenset[str] = frozenset()
     # The ``canary`` setting: whether one node may be deployed first to test the Pod network.
     allows_canary: bool = True
     # Follow-up work that earlier runs left unfinished, such as a restart of CoreDNS: node names by

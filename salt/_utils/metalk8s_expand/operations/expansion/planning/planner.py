@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import duplicates
-from metalk8s_expand.cluster.nodes import health, termination
+from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_us
 from metalk8s_expand.cluster.nodes.manifest import list_kept_annotations
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
@@ -45,7 +45,7 @@ from metalk8s_expand.operations.registration.ownership_store import load_records
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import raise_if_error
-from metalk8s_expand.platform.kubernetes.objects import NodeObject
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_name
 from metalk8s_expand.platform.messages import Hint, Problem, Text, build_command, to_problem
 from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.runs.journal.reader import read_journal
@@ -253,7 +253,7 @@ class _Stages:
         monitored = node_objects if is_monitored else []
         dead_names = find_dead_peers(kube, monitored, plan.nodes)
         network = pod_network.observe(monitored, has_dead_peers=bool(dead_names))
-        plan = replace(plan, pod_network=network)
+        plan = replace(plan, pod_network=network, mine_sources=self._list_mine_sources(network))
         entering = [each.name for each in plan.nodes if each.has_step(StepName.UNCORDON)]
         new_names = [each.name for each in plan.nodes if each.steps and not each.is_registered]
         warnings = predict_remaining_pods(kube, new_names, self.snapshot.removed, self.clock)
@@ -261,6 +261,17 @@ class _Stages:
         warnings += _list_pod_network_warnings(self.cluster, plan)
         warnings += pod_subnets.predict_shortage(kube, node_objects, entering)
         return replace(plan, warnings=(*plan.warnings, *warnings))
+
+    def _list_mine_sources(self, network: pod_network.PodNetworkStatus | None) -> frozenset[str]:
+        """MetalK8s reads the CA minion's certificates, and the addresses of the control plane.
+
+        The network monitor of 133.0.12 to 133.0.14 takes all its peers from the mine, too.
+        """
+        sources = [*self.snapshot.control_plane, *self.snapshot.select_nodes(roles.ETCD)]
+        if network and network.counts_unfinished:
+            sources = list(self.snapshot.nodes.values())
+        names = [get_name(node_obj) for node_obj in sources if health.is_deployed(node_obj)]
+        return frozenset(filter(None, [*names, self.settings.ca_minion]))
 
 
 def _classify_nodes(
