@@ -90,7 +90,10 @@ def status(
 
     settings, values, warnings, error = _read_configuration(ctx)
     kubeconfig = find_kubeconfig(ctx.opts)
-    with closing(SaltenvInspector(ctx.cluster, settings, ctx.clock)) as inspector:
+    with (
+        closing(SaltenvInspector(ctx.cluster, settings, ctx.clock)) as inspector,
+        kube.cache_node_lists(),
+    ):
         observed = read_nodes(ctx.cluster)
         overview = read_overview(ctx.cluster, list(observed.values()), ctx.clock.now())
         warnings += find_queue_problems(ctx.opts, kube, ctx.clock.now())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -19,6 +20,7 @@ from metalk8s_expand.platform.kubernetes.objects import (
     DaemonSetObject,
     NodeObject,
     PodObject,
+    get_labels,
     get_metadata,
     is_cordon_manager,
     parse_timestamp,
@@ -31,6 +33,8 @@ log = logging.getLogger(__name__)
 Result = TypeVar("Result")
 
 
+# The label selectors KEY, KEY=VALUE and !KEY.
+_SELECTOR_TERM = re.compile(r"!(?P<absent>[\w./-]+)|(?P<key>[\w./-]+)(?:=(?P<value>[\w.-]*))?")
 NODES_PATH = "/api/v1/nodes"
 
 # Exists with kubeadm and on a bootstrap node, but is not mounted into MetalK8s's Salt master.
@@ -60,7 +64,8 @@ class Kube(KubeApi):
         """Cache Node lists within this block, which must neither change nor wait for a Node.
 
         Listing is expensive: the API server scans all Nodes even with a selector, and there may
-        be thousands. Caching also gives all parts of a decision a consistent view.
+        be thousands. Caching also gives all parts of a decision a consistent view. Once all Nodes
+        are listed, a selector with a single term needs no request either.
         """
         outer_cache = self._listed_nodes
         self._listed_nodes = {} if outer_cache is None else outer_cache
@@ -72,6 +77,8 @@ class Kube(KubeApi):
     def nodes(self, selector: str = "") -> list[NodeObject]:
         """Return all Nodes, or those that match a label selector, as ``_trim_node`` leaves them."""
         cached = {} if self._listed_nodes is None else self._listed_nodes
+        if selector not in cached and "" in cached and (term := _SELECTOR_TERM.fullmatch(selector)):
+            return [node for node in cached[""] if _matches_term(node, term)]
         if selector not in cached:
             query = {"labelSelector": selector} if selector else None
             nodes = self.list_all(NODES_PATH, query, _trim_node)
@@ -242,6 +249,13 @@ def _trim_pod(pod: JsonObject) -> None:
     spec = pod.get("spec") or {}
     for key in ("containers", "initContainers", "volumes"):
         spec.pop(key, None)
+
+
+def _matches_term(node: NodeObject, term: re.Match[str]) -> bool:
+    labels = get_labels(node)
+    if term["absent"]:
+        return term["absent"] not in labels
+    return term["key"] in labels and term["value"] in (None, labels[term["key"]])
 
 
 def _trim_node(node: JsonObject) -> None:
