@@ -35,7 +35,7 @@ from metalk8s_expand.platform.errors import (
     UnreachableError,
 )
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject
-from metalk8s_expand.platform.messages import Hint, Problem, Text
+from metalk8s_expand.platform.messages import Command, Hint, Problem, Text
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.output.progress import WaitNotice, describe_problems
 from metalk8s_expand.runs.steps import StepName
@@ -84,6 +84,8 @@ class Drain:
     # Receives the requests that may still be pending. Without it, no thread outlives a yield, as a
     # run that starts orchestrations requires.
     unfinished_evictions: list[Evictions] | None = None
+    # Returns the command that repeats the drain, if that is not the command of the whole run.
+    build_command: Callable[..., Command] | None = None
     # The Pods that have made the drain fail.
     blocked: list[BlockedPod] = field(default_factory=list, init=False)
     # The Pods that are left after the drain: those that have returned despite the cordon, and those
@@ -225,7 +227,7 @@ class Drain:
             " command again; or, to keep the node after all: ",
             self.way_back,
             "; or accept the loss: ",
-            self.run.build_command(**arguments),
+            (self.build_command or self.run.build_command)(**arguments),
         )
 
     def ensure_not_stalled(self, pods: Sequence[PodObject]) -> None:

@@ -21,6 +21,9 @@ from metalk8s_expand.runs.options import (
 
 # Every suggested command repeats the names, and all the nodes are cordoned at once.
 MAX_NODES = 500
+# Above this, the advice for one node names only that node. Otherwise the report would have all the
+# names once for each node that fails.
+MAX_REPEATED_NAMES = 10
 
 
 def _parse_max_parallel(_name: str, value: object) -> int:
@@ -94,6 +97,8 @@ class RemovalRequest:
     names: tuple[str, ...]
     options: RemovalOptions = field(default_factory=RemovalOptions)
     replacement: Replacement | None = None
+    # The only node that ``build_command`` names, if any.
+    advised_node: str | None = None
 
     @property
     def single(self) -> str | None:
@@ -127,8 +132,12 @@ class RemovalRequest:
             self, replacement=replace(self.replacement, joins_first=False, has_joined=True)
         )
 
+    def narrow_advice(self, name: str) -> RemovalRequest:
+        """Return the same request, with the commands to suggest in the error of one node."""
+        return replace(self, advised_node=name) if len(self.names) > MAX_REPEATED_NAMES else self
+
     def build_command(self, **overrides: object) -> Command:
         """Return the command that repeats this request. ``overrides`` add or replace arguments."""
         if self.replacement:
             return self.replacement.build_command(**overrides)
-        return self.options.build_command(",".join(self.names), **overrides)
+        return self.options.build_command(self.advised_node or ",".join(self.names), **overrides)
