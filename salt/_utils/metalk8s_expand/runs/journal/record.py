@@ -14,8 +14,8 @@ import json
 import re
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
-from functools import partial
+from dataclasses import dataclass, field, is_dataclass, replace
+from functools import cached_property, partial
 from typing import Any, TypeVar
 
 from metalk8s_expand.platform.kubernetes.objects import (
@@ -183,6 +183,15 @@ class NodeRecord:
     # A rebooted node does not show which request has rebooted it.
     reboot: RebootRecord | None = None
 
+    @cached_property
+    def stored_facts(self) -> dict[str, object]:
+        """Its facts by stored key. A removal writes all records again for each of its nodes."""
+        return {
+            key: vars(value) if is_dataclass(value) else value
+            for key, (fact, _) in _STORED_FACTS.items()
+            if (value := getattr(self, fact)) is not getattr(NO_FACTS, fact)
+        }
+
 
 NO_FACTS = NodeRecord()
 
@@ -309,11 +318,10 @@ def serialize(record: JournalRecord) -> str:
     nodes = record.nodes.items()
     for key, fact in _STORED_FLAGS.items():
         fields[key] = sorted(name for name, node in nodes if getattr(node, fact))
-    for key, (fact, _) in _STORED_FACTS.items():
-        absent = getattr(NO_FACTS, fact)
-        fields[key] = {
-            name: value for name, node in nodes if (value := getattr(node, fact)) is not absent
-        }
+    fields.update({key: {} for key in _STORED_FACTS})
+    for name, node in nodes:
+        for key, value in node.stored_facts.items():
+            fields[key][name] = value
 
     dump = partial(json.dumps, separators=(",", ":"), sort_keys=True, default=vars)
     text = dump(fields)
