@@ -106,8 +106,11 @@ def list_dns_nodes():
 def test_advice_releases_each_blocked_pod():
     hook = {"preStop": {"exec": {"command": ["sleep", "3600"]}}}
     hooked = with_container(workload("hooked", terminationGracePeriodSeconds=3600), lifecycle=hook)
+    # Without a probe, each restart makes it Ready for a moment, in which its budget releases it.
+    probe = {"exec": {"command": ["false"]}}
+    crashing = with_container(workload("crashing", command=["false"]), readinessProbe=probe)
     objects = [
-        *(workload("crashing", command=["false"]), budget("crashing", "crashing", 0)),
+        *(crashing, budget("crashing", "crashing", 0)),
         *(hooked, workload("slow", terminationGracePeriodSeconds=3600)),
         workload("held", finalizers=["example.com/hold"]),
     ]
