@@ -291,16 +291,13 @@ def test_refusal_of_undeclared_name_says_how_to_declare_it(make: Make) -> None:
         make().expand("w-9")
 
 
-def test_plan_requests_no_list_of_nodes_twice(make: Make) -> None:
+def test_plan_lists_the_nodes_once(make: Make) -> None:
     call = make(drifted("w-1"), infra("other"))
     with mock.patch.object(
         call.cluster.kube, "list_all", wraps=call.cluster.kube.list_all
     ) as listed:
         call.plan("w-1,w-2")
-    asked = [
-        str(each.args[1:2]) for each in listed.call_args_list if each.args[0].endswith("nodes")
-    ]
-    assert len(set(asked)) == len(asked) > 1
+    assert sum(each.args[0].endswith("nodes") for each in listed.call_args_list) == 1
 
 
 def test_misspelt_option_asks_for_no_values_of_a_declared_node(make: Make) -> None:
