@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-import salt.utils.gitfs  # noqa: F401 - runs git when Salt first imports it
+import salt.utils.gitfs
+import salt.utils.schedule  # noqa: F401 - these run git and file when they are first imported
 
 from tests.fakes import salt_loaders
 from tests.guard import sitecustomize
