@@ -36,6 +36,8 @@ def parse_address(text: object) -> Address | None:
     return getattr(address, "ipv4_mapped", None) or address
 
 
+# A plan compares the addresses of each of up to 5,000 nodes several times.
+@lru_cache(maxsize=32_768)
 def canonicalize(host: str) -> str:
     """Turn ``FD00:0::0011`` or ``[fd00::11]`` into ``fd00::11``. Leave a host name unchanged."""
     address = parse_address(host)
