@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import prepared_hosts
-from metalk8s_expand.cluster.nodes import health, roles, termination
+from metalk8s_expand.cluster.nodes import health, termination
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_deployment
 from metalk8s_expand.cluster.nodes.heartbeats import find_unresponsive_kubelets
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
@@ -228,7 +228,7 @@ def describe_unresponsive_minions(
     targets_all = any(
         each.traits.targets_all_minions and not each.adjustments.mine_updates for each in deploying
     )
-    if not targets_all and not any(roles.MASTER in each.node.roles for each in deploying):
+    if not targets_all and not any(each.node.is_master for each in deploying):
         return []
     minions = cluster.minions()
     planned_names = {node_plan.name for node_plan in plan.nodes}

@@ -263,9 +263,10 @@ class _Stages:
         return replace(plan, warnings=(*plan.warnings, *warnings))
 
     def _list_mine_sources(self, network: pod_network.PodNetworkStatus | None) -> frozenset[str]:
-        """MetalK8s reads the CA minion's certificates, and the addresses of the control plane.
+        """Return the minions whose entries in the Salt mine a deployment reads.
 
-        The network monitor of 133.0.12 to 133.0.14 takes all its peers from the mine, too.
+        MetalK8s needs the CA minion's certificates, and the addresses of the control plane. The
+        network monitor of 133.0.12 to 133.0.14 also takes all its peers from the mine.
         """
         sources = [*self.snapshot.control_plane, *self.snapshot.select_nodes(roles.ETCD)]
         if network and network.counts_unfinished:
