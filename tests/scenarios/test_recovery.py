@@ -313,6 +313,18 @@ class TestMinionThatIsDown:
 
         [warning] = [text for text in plan["warnings"] if "do not respond" in text]
         assert (plan["refusal"], "gone" in warning) == (None, True)
+        assert " s or more" not in warning
+
+    def test_plan_warns_that_it_delays_a_deployment_that_is_not_adjusted(self, tmp_path):
+        cluster = create_cluster(tmp_path, METALK8S, ["w-1"])
+        cluster.keys.add("gone", "key")
+        cluster.declare("w-2")
+        cluster.pillar["adjust_deployment"] = False
+
+        [warning] = [text for text in cluster.plan()["warnings"] if "do not respond" in text]
+
+        assert "gone" in warning
+        assert " s or more" in warning
 
     def test_warning_suggests_expand_for_a_declared_node(self, cluster):
         cluster.declare("cp-3")
