@@ -4,7 +4,9 @@ from collections import Counter
 
 import pytest
 
+from metalk8s_expand.platform.salt.minions import MAX_PING_ATTEMPTS
 from tests.simulation.cluster import METALK8S, STANDALONE, Cluster
+from tests.simulation.machines import MINION
 
 pytestmark = pytest.mark.heavy
 
@@ -22,14 +24,25 @@ def list_updated(jobs):
 
 
 @pytest.mark.parametrize("deployment", [METALK8S, STANDALONE])
-def test_other_workers_get_at_most_one_job_for_the_whole_run(tmp_path, deployment):
-    cluster = Cluster(tmp_path, deployment)
+def test_the_jobs_for_a_new_worker_do_not_depend_on_the_size_of_the_cluster(tmp_path, deployment):
+    def count(size):
+        cluster = Cluster(tmp_path / str(size), deployment)
+        cluster.add(*(f"w-{number}" for number in range(2, size)))
+        return count_jobs(cluster, "w-1").total()
+
+    assert count(20) == count(10)
+
+
+@pytest.mark.parametrize("new", [("w-3", "w-4"), ("cp-1", "cp-2", "w-3")])
+def test_a_dead_minion_of_a_worker_is_waited_for_only_during_one_check(tmp_path, new):
+    cluster = Cluster(tmp_path)
     cluster.add("w-1", "w-2")
+    cluster.stop("w-2", MINION)
 
-    jobs = count_jobs(cluster, *(f"w-{number}" for number in range(3, 13)))
+    jobs = count_jobs(cluster, *new)
 
-    # That job reads the API proxy, which a master that was added by hand leaves outdated.
-    assert sum(count for (name, _), count in jobs.items() if name == "w-2") <= 1
+    asked = {job: count for (name, job), count in jobs.items() if name == "w-2"}
+    assert asked == ({"test.ping": MAX_PING_ATTEMPTS} if "cp-1" in new else {})
 
 
 def test_entries_that_deployments_read_are_updated_once(tmp_path):

@@ -6,7 +6,8 @@ fixed list of API servers.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Container, Iterable, Mapping
+from itertools import chain
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
@@ -34,9 +35,10 @@ def inspect_proxies(cluster: ClusterContext) -> Proxies:
     return metalk8s_proxies.inspect(cluster)
 
 
-def find_pending(cluster: ClusterContext) -> list[str]:
-    """Return the nodes whose proxy needs an update now."""
-    return sorted(name for each in _UPDATE_ORDER for name in each.find_pending_proxies(cluster))
+def find_pending(cluster: ClusterContext, only: Container[str] | None = None) -> list[str]:
+    """Return the nodes whose proxy needs an update now. ``only`` limits the search."""
+    found = (each.find_pending_proxies(cluster, only) for each in _UPDATE_ORDER)
+    return sorted(chain.from_iterable(found))
 
 
 def find_restarts(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -39,6 +39,8 @@ class ProxyScope:
     new_masters: frozenset[str] = frozenset()
     # The nodes whose deployment has failed. A proxy need not list their API servers.
     failed: frozenset[str] = frozenset()
+    # Their minions did not respond during planning, so their proxies wait for a later run.
+    silent: frozenset[str] = frozenset()
     # A master whose API server is about to stop. A proxy retries a refused connection, but not one
     # that a stopping server has just accepted. Proxies that cannot be reloaded wait until the end.
     stopping: str | None = None
@@ -78,8 +80,10 @@ class Deployment(ABC):
         """Return how an operator renews the certificates of this version."""
 
     @abstractmethod
-    def find_pending_proxies(self, cluster: ClusterContext) -> list[str]:
-        """Return the nodes whose API proxy needs an update now."""
+    def find_pending_proxies(
+        self, cluster: ClusterContext, only: Container[str] | None
+    ) -> list[str]:
+        """Return the nodes whose API proxy needs an update now. ``only`` limits the search."""
 
     @abstractmethod
     def update_proxies(self, operation: Operation, scope: ProxyScope) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -51,7 +51,7 @@ from metalk8s_expand.platform.kubernetes.objects import (
 )
 from metalk8s_expand.platform.messages import Command, Problem
 from metalk8s_expand.platform.parsing.schema import as_mapping, get_nested_string
-from metalk8s_expand.platform.salt.minions import PING, Minions
+from metalk8s_expand.platform.salt.minions import Minions
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.operation import Operation
@@ -162,9 +162,7 @@ class MetalK8sInstaller(Installer):
         members: Sequence[Member],
     ) -> AdjustmentPlan:
         # Rendering takes seconds, in which the minions can answer what the plan will ask next.
-        minions = cluster.minions()
-        minions.prefetch(minions.accepted(), PING)
-        proxies.prefetch_states(cluster)
+        proxies.prefetch_states(cluster, of_workers=any(node.is_master for node in nodes))
         return inspection.plan_adjustments(cluster, settings, nodes, members)
 
     def predict_side_effects(
@@ -290,8 +288,10 @@ class MetalK8s(Deployment):
             authority_guide="MetalK8s's documentation",
         )
 
-    def find_pending_proxies(self, cluster: ClusterContext) -> list[str]:
-        return proxies.inspect(cluster).pending
+    def find_pending_proxies(
+        self, cluster: ClusterContext, only: Container[str] | None
+    ) -> list[str]:
+        return proxies.inspect(cluster, only=only).pending
 
     def update_proxies(self, operation: Operation, scope: ProxyScope) -> None:
         proxy_reload.update_planned(operation, scope)

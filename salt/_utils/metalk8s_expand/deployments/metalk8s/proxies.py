@@ -44,7 +44,7 @@ from metalk8s_expand.platform.parsing.addresses import join_host_port
 from metalk8s_expand.platform.parsing.schema import Schema, find_schema_error
 from metalk8s_expand.platform.remote import nginx_proxy
 from metalk8s_expand.platform.salt import saltenv
-from metalk8s_expand.platform.salt.minions import BATCH_SIZE, Minions
+from metalk8s_expand.platform.salt.minions import BATCH_SIZE, PING, Minions
 
 TEMPLATE = "metalk8s/kubernetes/apiserver-proxy/files/apiserver-proxy.conf.j2"
 READ_FUNCTION = "metalk8s_expand_host.nginx_proxy"
@@ -171,12 +171,14 @@ def inspect(
     only: Container[str] | None = None,
     stopping: str | None = None,
     new_masters: Collection[str] = (),
+    silent: Container[str] = (),
 ) -> Proxies:
     """Read the proxies' configurations, and compare them with the API servers.
 
     ``failed`` names the nodes whose deployment has failed. A proxy may list an API server that is
-    on such a node or is not ready, but does not need to. ``only`` limits the proxies to read.
-    The ``stopping`` node counts as removed, and the API servers of ``new_masters`` as ready.
+    on such a node or is not ready, but does not need to. ``only`` limits the proxies to read, and
+    ``silent`` excludes some. The ``stopping`` node counts as removed, and the API servers of
+    ``new_masters`` as ready.
 
     Raises UnreachableError if the Salt master or the API is unavailable.
     """
@@ -189,7 +191,7 @@ def inspect(
     # MetalK8s still lists the API server of a terminating Node, but its own proxy is left alone.
     nodes = {name: obj for name, obj in all_nodes.items() if is_maintained(obj)}
     ready = health.list_ready_names(nodes.values())
-    selected = [name for name in ready if only is None or name in only]
+    selected = [name for name in ready if (only is None or name in only) and name not in silent]
     # Right after a deployment, a minion may be too busy to respond within Salt's usual timeout.
     responses = read_states(cluster.minions(), selected, waits_if_silent=bool(new_masters))
     return Proxies(
@@ -286,10 +288,15 @@ def _list_ready_api_servers(
     return _list_api_servers(usable)
 
 
-def prefetch_states(cluster: ClusterContext) -> None:
-    """Let the minions read their proxies now, for a later ``inspect``."""
-    nodes = filter(is_maintained, _list_metalk8s_nodes(cluster).values())
-    cluster.minions().prefetch(health.list_ready_names(nodes), READ_FUNCTION)
+def prefetch_states(cluster: ClusterContext, of_workers: bool) -> None:
+    """Let the masters' minions, or all, answer now what a plan will ask them later."""
+    names = health.list_ready_names(
+        obj
+        for obj in _list_metalk8s_nodes(cluster).values()
+        if is_maintained(obj) and (of_workers or roles.has_role(obj, roles.MASTER))
+    )
+    for function in (PING, READ_FUNCTION):
+        cluster.minions().prefetch(names, function)
 
 
 def read_states(

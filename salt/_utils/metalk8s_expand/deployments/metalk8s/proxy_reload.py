@@ -56,7 +56,11 @@ def update_planned(operation: Operation, scope: ProxyScope) -> None:
     """Update those of the planned proxies that need it, and record the outcome."""
     cluster = operation.run.cluster
     proxies = metalk8s_proxies.inspect(
-        cluster, scope.failed, stopping=scope.stopping, new_masters=scope.new_masters
+        cluster,
+        scope.failed,
+        stopping=scope.stopping,
+        new_masters=scope.new_masters,
+        silent=scope.silent,
     )
     planned = proxies.nodes.keys() & scope.planned
     pending = [name for name in proxies.pending if name in planned]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from functools import partial
 
 from metalk8s_expand.cluster.certificates.expiry import Renewal
@@ -123,7 +123,9 @@ class Standalone(Deployment):
         command = Command(f"salt-run state.orchestrate {RENEWAL} saltenv={format_saltenv(version)}")
         return Renewal(lambda node, path: command)
 
-    def find_pending_proxies(self, cluster: ClusterContext) -> list[str]:
+    def find_pending_proxies(
+        self, cluster: ClusterContext, only: Container[str] | None
+    ) -> list[str]:
         return proxies.select_reachable(cluster, proxies.list_stale(cluster))
 
     def update_proxies(self, operation: Operation, scope: ProxyScope) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
@@ -16,7 +17,7 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.deployments.health import verification, versions
 from metalk8s_expand.operations.expansion.installers import get_installer
-from metalk8s_expand.operations.expansion.planning.plan import Plan
+from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.expansion.planning.repair_rules import (
     LastDeployment,
     NodeDiagnosis,
@@ -213,6 +214,31 @@ def check_ca_minion(
     )
 
 
+def add_silent_minions(cluster: ClusterContext, snapshot: ClusterSnapshot, plan: Plan) -> Plan:
+    """Ping the other minions once, if the run sends jobs to all of them."""
+    if not _reaches_all_minions(plan):
+        return plan
+    minions = cluster.minions()
+    try:
+        others = sorted(
+            minions.accepted() - {each.name for each in plan.nodes} - {snapshot.removed}
+        )
+        return replace(plan, silent_minions=find_unreachable_minions(minions, others))
+    except ExpandError as error:
+        warning = to_problem(f"cannot check whether all minions respond: {error.message}")
+        return replace(plan, warnings=(*plan.warnings, warning))
+
+
+def _reaches_all_minions(plan: Plan) -> bool:
+    """A master changes all API proxies, and an unadjusted deployment updates the whole mine."""
+    deploying = plan.only(plan.deploying).nodes
+    return any(each.node.is_master or _waits_for_all_minions(each) for each in deploying)
+
+
+def _waits_for_all_minions(node_plan: NodePlan) -> bool:
+    return node_plan.traits.targets_all_minions and not node_plan.adjustments.mine_updates
+
+
 def describe_unresponsive_minions(
     cluster: ClusterContext,
     snapshot: ClusterSnapshot,
@@ -220,23 +246,9 @@ def describe_unresponsive_minions(
     plan: Plan,
     replaced: str,
 ) -> list[Problem]:
-    """Warn about the minions that do not respond, if the run sends jobs to all of them.
-
-    It does so for the API proxies when a master joins, and in a deployment that is not adjusted.
-    """
-    deploying = plan.only(plan.deploying).nodes
-    targets_all = any(
-        each.traits.targets_all_minions and not each.adjustments.mine_updates for each in deploying
-    )
-    if not targets_all and not any(each.node.is_master for each in deploying):
+    if not _reaches_all_minions(plan):
         return []
-    minions = cluster.minions()
-    planned_names = {node_plan.name for node_plan in plan.nodes}
-    try:
-        other_minions = sorted(minions.accepted() - planned_names - {snapshot.removed})
-        reasons = find_unreachable_minions(minions, other_minions)
-    except ExpandError as error:
-        return [to_problem(f"cannot check whether all minions respond: {error.message}")]
+    reasons = plan.silent_minions
     unresponsive = [name for name in reasons if reasons[name] is not Silence.BLACKOUT]
     blacked_out = [name for name in reasons if reasons[name] is Silence.BLACKOUT]
     blacked_out += [
@@ -250,7 +262,7 @@ def describe_unresponsive_minions(
         return warnings
 
     impact = "which does not stop the run"
-    if targets_all:
+    if any(map(_waits_for_all_minions, plan.only(plan.deploying).nodes)):
         # Salt first waits for a response, and then for a sign that the job is still running.
         delay_s = sum(int(cluster.opts.get(key) or 0) for key in ("timeout", "gather_job_timeout"))
         impact += f", but the deployment of each node waits {delay_s} s or more for them"

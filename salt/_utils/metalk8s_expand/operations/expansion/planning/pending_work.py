@@ -16,7 +16,7 @@ from metalk8s_expand.operations.expansion.deferred import find_deferred_work
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.kubernetes.objects import get_labels
+from metalk8s_expand.platform.kubernetes.objects import get_labels, get_name
 from metalk8s_expand.platform.messages import Hint, Problem, build_command, label_with_node
 from metalk8s_expand.runs import unfinished_removals
 from metalk8s_expand.runs.journal.reader import read_journal
@@ -41,7 +41,7 @@ def add_pending_work(
         warnings += _describe_unfinished_roles(snapshot, record, plan, removals)
 
     try:
-        if outdated := set(proxy_update.find_pending(cluster)) - {snapshot.removed}:
+        if outdated := _find_outdated_proxies(cluster, snapshot, plan) - {snapshot.removed}:
             work[UPDATE_PROXIES] = sorted(outdated)
     except UnreachableError as error:
         message = Hint("cannot read the API proxies: ", error.as_problem)
@@ -134,6 +134,24 @@ def _describe_unfinished_roles(
     return warnings
 
 
+def _find_outdated_proxies(
+    cluster: ClusterContext, snapshot: ClusterSnapshot, plan: Plan
+) -> set[str]:
+    """Adding a node must not cost a job on every other one, so such a plan reads a sample first.
+
+    A master that was added by hand also leaves the other masters' proxies outdated, and a run
+    labels each proxy that it fails to update.
+    """
+    if plan.deploying:
+        sample = {get_name(node_obj) for node_obj in snapshot.control_plane}
+        sample.update(
+            n for n, obj in snapshot.nodes.items() if STALE_PROXY_LABEL in get_labels(obj)
+        )
+        if not proxy_update.find_pending(cluster, sample.difference(plan.silent_minions)):
+            return set()
+    return set(proxy_update.find_pending(cluster, snapshot.nodes.keys() - plan.silent_minions))
+
+
 def _find_affected_proxies(snapshot: ClusterSnapshot, plan: Plan) -> set[str]:
     """Return the proxies that the nodes' steps may make outdated, or make reachable again."""
     changing = {node.name for node in plan.nodes if node.changes_node}
@@ -174,8 +192,9 @@ def _find_proxy_restarts(
     """Return why some of these proxies cannot be reloaded. The run restarts no others."""
     deploying = plan.deploying
     versions = {each.name: each.node.version for each in plan.nodes if each.name in deploying}
+    responding = set(proxies).difference(plan.silent_minions)
     try:
-        return proxy_update.find_restarts(cluster, proxies, versions, snapshot.removed)
+        return proxy_update.find_restarts(cluster, responding, versions, snapshot.removed)
     except UnreachableError:
         # The plan already warns that the proxies cannot be read.
         return {}

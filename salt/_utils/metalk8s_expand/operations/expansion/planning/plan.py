@@ -46,6 +46,7 @@ from metalk8s_expand.platform.messages import (
     serialize_texts,
     to_problem,
 )
+from metalk8s_expand.platform.salt.minions import Silence
 from metalk8s_expand.runs.options import DRAIN_TIMEOUT_S
 from metalk8s_expand.runs.plans import (
     ADDITION,
@@ -390,6 +391,8 @@ class Plan(BasePlan):
     pod_network: PodNetworkStatus | None = None
     # The minions whose entries in the Salt mine the deployments read.
     mine_sources: frozenset[str] = frozenset()
+    # The minions outside the plan that have missed its pings. The run does not wait for them again.
+    silent_minions: Mapping[str, Silence] = field(default_factory=dict)
     # The ``canary`` setting: whether one node may be deployed first to test the Pod network.
     allows_canary: bool = True
     # Follow-up work that earlier runs left unfinished, such as a restart of CoreDNS: node names by

@@ -14,6 +14,7 @@ from metalk8s_expand.cluster.hosts import unverified_hosts
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot, read_snapshot
 from metalk8s_expand.operations.expansion.planning import planner, refusals
 from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
+    add_silent_minions,
     check_ca_minion,
     describe_unresponsive_minions,
 )
@@ -78,6 +79,7 @@ def plan_and_check(
         cluster, snapshot, settings, names, clock, request.options, undeclared
     )
     plan = replace(plan, preview_command=request.build_preview_command("plan"))
+    plan = add_silent_minions(cluster, snapshot, plan)
     plan = add_pending_work(cluster, snapshot, settings, plan)
     refuse(approvals.find_change(cluster.opts, settings, plan, options.plan, plan.preview_command))
     if select_plan:
