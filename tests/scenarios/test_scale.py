@@ -89,19 +89,21 @@ def test_unfinished_removals_need_no_request_for_each_node(tmp_path, command):
     assert not set(names).intersection(cluster.kube.asked)
 
 
-def test_status_lists_the_nodes_once_besides_the_search_for_the_version(cluster):
+@pytest.mark.parametrize("command", ["health", "status"])
+def test_the_nodes_are_listed_once_besides_the_search_for_the_version(cluster, command):
     cluster.kube.asked.clear()
 
-    cluster.run("status")
+    cluster.run(command)
 
     assert cluster.kube.lists <= 2
 
 
-def test_a_removal_lists_the_nodes_equally_often_however_many_leave(tmp_path):
+@pytest.mark.parametrize("command", ["remove_node", "reboot_node"])
+def test_the_nodes_are_listed_equally_often_however_many_are_selected(tmp_path, command):
     def count_lists(count):
         cluster, names = create_cluster(tmp_path / str(count), count)
         cluster.kube.asked.clear()
-        assert cluster.remove(",".join(names))["retcode"] == 0
+        assert cluster.run(f"{command} {','.join(names)}")["retcode"] == 0
         return cluster.kube.lists
 
     assert count_lists(30) == count_lists(10)

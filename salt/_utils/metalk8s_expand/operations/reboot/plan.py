@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import ClassVar
 
 from metalk8s_expand.cluster.config.arguments import is_glob
@@ -109,6 +110,11 @@ class RebootPlan(BasePlan):
     def names(self) -> list[str]:
         return sorted([*self.done, *(node.name for node in self.nodes)])
 
+    @cached_property
+    def etcd_nodes(self) -> list[NodeObject]:
+        """They only say where etcd is, so one list serves all nodes. etcd names its members."""
+        return [node for node in self.all_nodes.values() if roles.has_role(node, roles.ETCD)]
+
     @property
     def terms(self) -> object:
         return [self.request.key, self.request.options.max_parallel]
@@ -208,7 +214,7 @@ def plan_reboots(
     if not any(each.is_rebooted for each in plan.nodes):
         workers = [each for each in plan.nodes if each.may_run_in_parallel]
         for each in [*workers[:1], *(each for each in plan.nodes if not each.may_run_in_parallel)]:
-            plan.refusals += find_cluster_problems(cluster, each.node)
+            plan.refusals += find_cluster_problems(cluster, plan, each.node)
     return plan
 
 
@@ -309,24 +315,25 @@ def _plan_node(
     return node_plan
 
 
-def connect_to_etcd(cluster: ClusterContext, node: NodeObject) -> tuple[Etcd, MemberFinder]:
-    etcd_nodes = cluster.kube.nodes(roles.format_label_key(roles.ETCD))
-    addresses = collect_node_addresses({}, [*etcd_nodes, node])
-    etcd = cluster.connect_etcd(etcd_nodes)
+def connect_to_etcd(
+    cluster: ClusterContext, plan: RebootPlan, node: NodeObject
+) -> tuple[Etcd, MemberFinder]:
+    addresses = collect_node_addresses({}, [*plan.etcd_nodes, node])
+    etcd = cluster.connect_etcd(plan.etcd_nodes)
     if etcd is None:
         raise QuorumError("no reachable etcd member is known", code="etcd-unreachable")
     return etcd, lambda members: find_by_node(members, get_name(node), addresses)
 
 
 def find_cluster_problems(
-    cluster: ClusterContext, node: NodeObject, run: RunContext | None = None
+    cluster: ClusterContext, plan: RebootPlan, node: NodeObject, run: RunContext | None = None
 ) -> list[Problem]:
     """Return why the cluster cannot do without this node.
 
     With a ``run``, an etcd leader is also asked to step down, and is a problem until it has.
     """
     name = get_name(node)
-    etcd, find_member = connect_to_etcd(cluster, node)
+    etcd, find_member = connect_to_etcd(cluster, plan, node)
     members = etcd.members()
     problems = quorum.find_steady_state_problems(members)
     if member := find_member(members):

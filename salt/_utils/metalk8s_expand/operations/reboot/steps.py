@@ -174,7 +174,9 @@ def guard(reboot: Reboot, step: StepName = StepName.GUARD) -> Task[str]:
     wait = Wait(what, CHECK_TIMEOUT_S, error=QuorumError, code="reboot-unsafe")
     # Its member may have won an election since it handed over.
     run = reboot.run if step is StepName.REBOOT else None
-    find = partial(find_cluster_problems, reboot.run.cluster, reboot.plan.node, run)
+    find = partial(
+        find_cluster_problems, reboot.run.cluster, reboot.batch.plan, reboot.plan.node, run
+    )
     yield from reboot.wait(step, wait, find)
     return "the rest of the cluster works without it"
 
@@ -280,7 +282,7 @@ def check_next_boot(reboot: Reboot) -> Task[str]:
 
 
 def transfer_leadership(reboot: Reboot) -> Task[str]:
-    connect = partial(connect_to_etcd, reboot.run.cluster, reboot.plan.node)
+    connect = partial(connect_to_etcd, reboot.run.cluster, reboot.batch.plan, reboot.plan.node)
     etcd, find_member = yield from reboot.call(connect)
     return (yield from leadership.hand_over(reboot.run, reboot.name, etcd, find_member))
 

@@ -92,44 +92,53 @@ def check_health(
 ) -> Health:
     """Check the cluster and the selected nodes against the pillar. ``probe`` adds the Pod test."""
     heartbeats = watch_heartbeats(cluster.kube)
-    observed = read_nodes(cluster)
-    overview = read_overview(cluster, list(observed.values()), clock.now())
-    names = _resolve_names(selection, settings, observed)
-    checks = _Checks(
-        cluster, settings, clock, observed, overview, names, read_journal(cluster.kube)
-    )
-    declared = settings.select_nodes(names and [name for name in names if name in settings.nodes])
-    prepared = checks.find_prepared_hosts(declared)
-    removals = unfinished_removals.select_open(checks.journal, observed, settings.nodes)
-    left_out = unfinished_removals.find_left_out(checks.journal, observed, settings.nodes)
-    gone = left_out.keys() - {*removals, *observed}
-    selected = [node for node in declared if node.name not in prepared and node.name not in gone]
-    selected_names = {node.name for node in selected}
-    deployed_names = list_deployed_nodes(observed, names)
+    with cluster.kube.cache_node_lists():
+        observed = read_nodes(cluster)
+        overview = read_overview(cluster, list(observed.values()), clock.now())
+        names = _resolve_names(selection, settings, observed)
+        checks = _Checks(
+            cluster, settings, clock, observed, overview, names, read_journal(cluster.kube)
+        )
+        declared = settings.select_nodes(
+            names and [name for name in names if name in settings.nodes]
+        )
+        prepared = checks.find_prepared_hosts(declared)
+        removals = unfinished_removals.select_open(checks.journal, observed, settings.nodes)
+        left_out = unfinished_removals.find_left_out(checks.journal, observed, settings.nodes)
+        gone = left_out.keys() - {*removals, *observed}
+        selected = [
+            node for node in declared if node.name not in prepared and node.name not in gone
+        ]
+        selected_names = {node.name for node in selected}
+        deployed_names = list_deployed_nodes(observed, names)
 
-    ready_names = list_ready_names(observed[name] for name in deployed_names)
-    survey, causes = checks.find_duplicates(ready_names)
-    causes += [each for each in survey.problems if checks.is_selected(each.node)]
-    # The Node of a returned host has the wrong address or no roles, which needs no other fix.
-    returned = {each.node for each in causes if each.code == duplicates.RETURNED_CODE}
-    selected = [node for node in selected if node.name not in returned]
-    deployed_names = [name for name in deployed_names if name not in returned]
-    advice = unfinished_removals.index_advice(removals)
-    causes += checks.check_cluster(leaving=advice)
-    problems = checks.check_shared_pods(selected_names)
-    staying = [node for node in selected if node.name not in removals or node.name not in observed]
-    problems += checks.check_nodes(staying, deployed_names, advice)
-    deployed = [observed[name] for name in deployed_names]
-    problems = network_pods.add_problems(problems, cluster.kube, deployed, clock.now())
-    problems += _check_other_api_servers(overview, selected_names)
-    proxies, proxy_problems = read_proxies(cluster)
-    problems += proxy_problems + proxies.find_redundancy_problems(deployed_names, settings.nodes)
+        ready_names = list_ready_names(observed[name] for name in deployed_names)
+        survey, causes = checks.find_duplicates(ready_names)
+        causes += [each for each in survey.problems if checks.is_selected(each.node)]
+        # The Node of a returned host has the wrong address or no roles, which needs no other fix.
+        returned = {each.node for each in causes if each.code == duplicates.RETURNED_CODE}
+        selected = [node for node in selected if node.name not in returned]
+        deployed_names = [name for name in deployed_names if name not in returned]
+        advice = unfinished_removals.index_advice(removals)
+        causes += checks.check_cluster(leaving=advice)
+        problems = checks.check_shared_pods(selected_names)
+        staying = [
+            node for node in selected if node.name not in removals or node.name not in observed
+        ]
+        problems += checks.check_nodes(staying, deployed_names, advice)
+        deployed = [observed[name] for name in deployed_names]
+        problems = network_pods.add_problems(problems, cluster.kube, deployed, clock.now())
+        problems += _check_other_api_servers(overview, selected_names)
+        proxies, proxy_problems = read_proxies(cluster)
+        problems += proxy_problems + proxies.find_redundancy_problems(
+            deployed_names, settings.nodes
+        )
 
-    saltenvs = get_saltenvs(observed)
-    certificates = read_certificates(cluster, deployed_names, saltenvs, clock)
-    renewal = _read_renewal_method(cluster)
-    problems += expiry.find_problems(certificates, settings.certificates, renewal)
-    problems += expiry.find_missing_certificates(certificates, saltenvs)
+        saltenvs = get_saltenvs(observed)
+        certificates = read_certificates(cluster, deployed_names, saltenvs, clock)
+        renewal = _read_renewal_method(cluster)
+        problems += expiry.find_problems(certificates, settings.certificates, renewal)
+        problems += expiry.find_missing_certificates(certificates, saltenvs)
 
     # The API reports a dead host as Ready for a while, so wait for a heartbeat from each Ready
     # node. This comes last because most kubelets will have renewed their Leases by now.
