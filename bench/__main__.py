@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from bench import dead_host, fleet, lab, plan, window, worker, write_gap
+from bench import dead_host, fleet, lab, minion_jobs, plan, window, worker, write_gap
 from bench.rows import Sample, Table
 
 
@@ -34,6 +34,7 @@ class Part:
 PARTS = (
     Part("plan", plan.measure_round, default_rounds=3, set_up=plan.set_up),
     Part("worker", worker.measure_round, default_rounds=3),
+    Part("minion_jobs", minion_jobs.measure_round),
     Part("window", window.measure_round),
     Part("write_gap", write_gap.measure_round),
     Part("dead_host", dead_host.measure_round),

@@ -14,9 +14,11 @@ from tests.lab.hosts import (
     ENVIRONMENT,
     ETCDCTL,
     PILLAR,
+    SALTENV,
     get,
     inside,
     is_true,
+    kubectl,
     lab,
     on,
     until,
@@ -35,6 +37,9 @@ ADDRESSES = {host: f"10.200.0.{number}" for number, host in enumerate((BOOTSTRAP
 ADDED_DECLARATIONS = "".join(
     f"    {name}:\n      profile: worker\n      address: {ADDRESSES[name]}\n" for name in NODES[4:]
 )
+WAIT_FOR_READY = ("kubectl", "wait", "--for=condition=Ready", "--namespace=kube-system")
+SALT_MASTER = ("pod/salt-master-bootstrap", "--timeout=5m")
+CONTROLLER_MANAGERS = ("pod", "--selector=component=kube-controller-manager", "--timeout=10m")
 # After a rollback, the Salt master's twelve workers load their modules on their first requests,
 # which takes eight CPU seconds in total. A long-running master has already paid that cost, so this
 # script keeps it out of the measurement. The workers take requests in turn. One job sends them all,
@@ -89,6 +94,26 @@ def time_expansion(*names: str) -> tuple[float, Any]:
     print(format_profile(seconds, report), flush=True)
     verify(names or NODES)
     return seconds, report
+
+
+def time_deployment_by_hand(names: Sequence[str]) -> float:
+    """Run ``deploy_node`` for one node at a time. The time starts after they are registered."""
+    for name in names:
+        # An operator has to loosen a hardened host for MetalK8s's own roster.
+        on(name, "mount", "--options=remount,bind,exec", "/var/tmp")
+        manifest = on(BOOTSTRAP, "salt-run", "metalk8s_expand.manifest", name).stdout
+        kubectl("apply", "--filename=-", stdin=manifest)
+    deploy = ("salt-run", "--out=json", "state.orchestrate", "metalk8s.orchestrate.deploy_node")
+    started = time.perf_counter()
+    for name in names:
+        on(BOOTSTRAP, *WAIT_FOR_READY, *SALT_MASTER, timeout=TIMEOUT_S)
+        pillar = json.dumps({"orchestrate": {"node_name": name}})
+        on(BOOTSTRAP, *deploy, f"saltenv={SALTENV}", f"pillar={pillar}", timeout=TIMEOUT_S)
+    # The deployment ends by killing them, and the window lasts until the cluster works again.
+    on(BOOTSTRAP, *WAIT_FOR_READY, *CONTROLLER_MANAGERS, timeout=TIMEOUT_S)
+    seconds = time.perf_counter() - started
+    verify(names)
+    return seconds
 
 
 def format_profile(seconds: float, report: Any) -> str:

@@ -30,14 +30,14 @@ class Guard:
 PLAN = Guard("plan / salt-run test.arg", 1.83, 0.2)
 WORKER = Guard("expand of one prepared worker / its deploy step", 1.33, 0.08)
 
-# Under load, a Salt 3006.27 minion sometimes stalls for 60 s, which adds 0.09 each time:
-# https://github.com/saltstack/salt/issues/70127
-WINDOW = Guard(
-    "expand of six prepared nodes / deploy_node by hand",
-    0.31,
-    0.15,
-    only_catches="a window of half the manual time",
+BYSTANDER_JOBS = Guard(
+    "jobs on each other worker while one is added", 0, 0, judges_worst_round=True
 )
+
+WINDOW = Guard("expand of six prepared nodes / deploy_node by hand", 0.2, 0.03)
+# A job beside a state can stall a Salt 3006.27 minion for 60 s:
+# https://github.com/saltstack/salt/issues/70127
+STALLS = Guard("stalls of the minions while six nodes join", 0, 0, judges_worst_round=True)
 FAILED_CONNECTIONS = Guard(
     "failed connections while six nodes join and one leaves", 0, 0, judges_worst_round=True
 )
