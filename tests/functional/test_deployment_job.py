@@ -12,6 +12,8 @@ from tests import extension, masters
 
 SALTENV = "metalk8s-1"
 MINION = "w-1"
+# More than a socket buffers, and less than Salt's max_event_size.
+LARGE_RESULT_SIZE = 900_000
 TREE = {
     "deploy.sls": """
 {%- set node = pillar.orchestrate.node_name %}
@@ -45,11 +47,14 @@ Call a nested runner:
     "host.sls": "Change the host: test.succeed_with_changes",
 }
 RUNNER = f"""
+import gc
 import sys
 import time
 
 sys.path.insert(0, {str(extension.LIBRARY)!r})
 
+from metalk8s_expand.commands.boundary import runner_boundary
+from metalk8s_expand.platform.child_process import ChildCall
 from metalk8s_expand.platform.salt import orchestration_result, orchestrations
 
 
@@ -66,10 +71,16 @@ def start():
         "problems": list(map(str, orchestration_result.find_problems(result))),
         "result": result,
     }}
+
+
+@runner_boundary(lambda: __context__, lambda: __opts__)
+def return_much():
+    ChildCall(gc.collect).result()
+    return {{"text": "x" * {LARGE_RESULT_SIZE}}}
 """
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def master(salt_factories, tmp_path_factory):
     """Start a master that serves ``TREE``, and its minion."""
     # The path of a socket must be short.
@@ -118,3 +129,10 @@ def test_orchestration_reaches_runners_the_wheel_a_minion_and_another_orchestrat
     assert "Change the host" in json.dumps(changes["Apply states on the minion"]["ret"][MINION])
     assert f'"nested": "{MINION}"' in json.dumps(changes["Start a nested orchestration"])
     assert changes["Skip this state"] == {}
+
+
+def test_large_result_is_returned_after_a_fork(master):
+    outcome = master.salt_run_cli(timeout=masters.LIMIT_S).run("deployment.return_much")
+
+    assert outcome.returncode == 0, outcome.stderr
+    assert len(outcome.data["text"]) == LARGE_RESULT_SIZE

@@ -40,6 +40,7 @@ from metalk8s_expand.platform.errors import (
     InvalidField,
     SettingsError,
 )
+from metalk8s_expand.platform.salt_calls.runners import protect_events_from_forks
 from metalk8s_expand.platform.salt_calls.terminal import (
     discard_unread_output,
     hide_logs_from_terminal,
@@ -115,6 +116,7 @@ def runner_boundary(
             # Clear the exit code of any earlier call in this process.
             get_context()["retcode"] = 0
             opts = get_opts()
+            protect_events_from_forks()
             if is_salt_run(opts):
                 hide_resource_warnings()
                 discard_unread_output()

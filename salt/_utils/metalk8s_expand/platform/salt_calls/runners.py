@@ -1,6 +1,7 @@
 """Start jobs on the master and on minions, and read what the master has cached about them."""
 
 import copy
+import functools
 import os
 import tempfile
 from contextlib import ExitStack, contextmanager, suppress
@@ -23,6 +24,28 @@ def has_job_titles() -> bool:
     import salt.version
 
     return bool(salt.version.__version_info__[0] >= FIRST_SALT_WITH_JOB_TITLES)
+
+
+@runs_in_salt
+@functools.lru_cache(maxsize=None)
+def protect_events_from_forks() -> None:
+    """Keep each later child of this process from breaking the parent's event connections.
+
+    Salt 3006.27 drops the connections in a child. Their finalizers then remove the sockets from the
+    epoll instances that the child shares with its parent. The parent can no longer send an event
+    that exceeds the socket's buffer, such as the result of a large run.
+    """
+    import salt.utils.event
+
+    events = getattr(salt.utils.event.SaltEvent, "_instances", None)
+    if events is None:
+        return
+    # One entry for each fork that has led to this process. A child never drops its entries.
+    kept: List[List[object]] = []
+    os.register_at_fork(
+        before=lambda: kept.append([getattr(event, "pusher", None) for event in events]),
+        after_in_parent=kept.pop,
+    )
 
 
 @runs_in_salt
