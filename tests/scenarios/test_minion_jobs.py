@@ -45,6 +45,17 @@ def test_a_dead_minion_of_a_worker_is_waited_for_only_during_one_check(tmp_path,
     assert asked == ({"test.ping": MAX_PING_ATTEMPTS} if "cp-1" in new else {})
 
 
+def test_a_new_worker_reveals_the_proxies_that_lack_a_master_added_by_hand(tmp_path):
+    cluster = Cluster(tmp_path)
+    cluster.add("cp-1", "w-1")
+    for name in ("boot", "w-1"):
+        cluster.machine(name).proxy.remove(cluster.addresses["cp-1"])
+
+    count_jobs(cluster, "w-2")
+
+    assert sorted(cluster.nodes_with("proxy reloaded")) == ["boot", "w-1"]
+
+
 def test_entries_that_deployments_read_are_updated_once(tmp_path):
     cluster = Cluster(tmp_path)
     cluster.add("cp-1", "cp-2", "w-1")

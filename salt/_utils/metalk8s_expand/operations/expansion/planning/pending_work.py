@@ -137,12 +137,12 @@ def _describe_unfinished_roles(
 def _find_outdated_proxies(
     cluster: ClusterContext, snapshot: ClusterSnapshot, plan: Plan
 ) -> set[str]:
-    """Adding a node must not cost a job on every other one, so such a plan reads a sample first.
+    """Adding a worker must not cost a job on every node, so such a plan reads a sample first.
 
     A master that was added by hand also leaves the other masters' proxies outdated, and a run
     labels each proxy that it fails to update.
     """
-    if plan.deploying:
+    if plan.deploying and not any(each.node.is_master for each in plan.nodes):
         sample = {get_name(node_obj) for node_obj in snapshot.control_plane}
         sample.update(
             n for n, obj in snapshot.nodes.items() if STALE_PROXY_LABEL in get_labels(obj)
