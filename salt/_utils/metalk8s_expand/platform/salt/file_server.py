@@ -6,6 +6,7 @@ ones.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import cached_property
@@ -39,14 +40,14 @@ class FileServer:
         return self._has_file_cache[path, saltenv]
 
     def read_yaml(self, path: str, saltenv: str) -> Any:
-        """Parse a YAML file of a saltenv, or return None if the file is missing."""
+        """Parse a YAML or JSON file of a saltenv, or return None if the file is missing."""
         import yaml
 
+        # YAML's parser also reads JSON, but a hundred times slower.
+        parse = json.loads if path.endswith(".json") else yaml.safe_load
         with _translate_errors():
             local_path = self._server.find_file(path, saltenv).get("path")
-            return (
-                yaml.safe_load(Path(local_path).read_text(encoding="utf-8")) if local_path else None
-            )
+            return parse(Path(local_path).read_text(encoding="utf-8")) if local_path else None
 
     def files(self, directory: str, saltenv: str) -> dict[str, Path]:
         """Map the ``salt://`` path of each file below a directory to its path on the master's disk.
