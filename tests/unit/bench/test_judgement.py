@@ -14,9 +14,8 @@ from bench.limits import Guard
 from bench.rows import Row, Sample, compare
 
 GUARDS = {name: guard for name, guard in vars(limits).items() if isinstance(guard, Guard)}
-COUNTS = ("FAILED_CONNECTIONS", "RESTARTS")
+COUNTS = ("BYSTANDER_JOBS", "STALLS", "FAILED_CONNECTIONS", "RESTARTS")
 NOISY = (
-    "WINDOW",
     "WRITE_GAP",
     "VOLUME_RELEASE",
     "OLD_PODS",
