@@ -101,6 +101,7 @@ def apply(request, tmp_path):
     return apply
 
 
+@pytest.mark.slow
 def test_no_ops_keep_their_order_and_load_no_other_state_modules(apply, tmp_path):
     sls = """
 highstate: test.succeed_with_changes
@@ -118,6 +119,7 @@ last: test.nop
     assert not (tmp_path / "loaded").exists()
 
 
+@pytest.mark.slow
 def test_no_ops_ignore_their_triggers_and_pass_on_failures(apply):
     sls = """
 changed: test.succeed_with_changes
@@ -134,6 +136,7 @@ dependent: {test.nop: [require: [require]]}
     assert [name for name, ok in results if not ok] == ["failed", "require", "dependent"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "requisite",
     ["prereq: [test: kill]", "require_any: [kill, failed]", "watch_any: [kill, failed]"],

@@ -307,6 +307,7 @@ def test_host_stays_intact_until_its_workloads_work_elsewhere_or_are_given_up():
     delete_workloads()
 
 
+@pytest.mark.full
 @changes(worker_removed, into=worker_added_again)
 def test_new_node_is_told_what_keeps_the_pods_of_the_old_one():
     for name, finalizers in (("held", ["example.com/hold"]), ("guarded", [])):
@@ -340,6 +341,7 @@ def list_old_pods():
     return list_messages(run_successfully("plan", NODE), "old-pods-remain")
 
 
+@pytest.mark.full
 @changes(worker_added_again, into=infra_removed)
 def test_dns_stays_up_while_the_node_of_both_replicas_is_drained():
     report = run_successfully("expand", "infra-1")

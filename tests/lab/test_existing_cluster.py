@@ -12,7 +12,7 @@ from tests.lab.members import voters
 from tests.lab.snapshots import changes, keeps, snapshot
 from tests.lab.test_node_changes import ADDRESSES, write_declaration
 
-pytestmark = [pytest.mark.slow, runs_on(METALK8S_134)]
+pytestmark = [pytest.mark.full, runs_on(METALK8S_134)]
 
 ROLES = {"worker-1": ["node"], "cp-1": ["master", "etcd"]}
 

@@ -361,6 +361,7 @@ def add_prepared_and_wiped_hosts() -> None:
         assert "3006" in inside("salt", name, "test.version").stdout
 
 
+@pytest.mark.full
 @changes(prepared)
 def test_extension_works_at_every_point_of_an_upgrade() -> None:
     run_successfully("expand", f"{INFRA},{WORKER}")

@@ -54,7 +54,7 @@ def test_preflight_finds_a_bgp_port_that_is_blocked_in_either_direction():
 
 
 # The run waits a minute for the route. The slow tests build this snapshot anyway.
-@pytest.mark.slow
+@pytest.mark.full
 @keeps(built_by_hand)
 def test_health_names_the_peer_whose_route_is_withheld():
     with withhold_route("worker-1", "cp-1"):

@@ -27,7 +27,7 @@ from tests.lab.snapshots import changes, keeps, snapshot
 from tests.lab.test_evicted_workloads import start_unit, with_container
 from tests.lab.test_node_changes import declare, undeclare, write_declaration
 
-pytestmark = [pytest.mark.slow, runs_on(METALK8S_134)]
+pytestmark = [pytest.mark.full, runs_on(METALK8S_134)]
 
 MASTERS = ["cp-1", "cp-2"]
 WORKERS = ["worker-1", "worker-2"]
@@ -241,7 +241,6 @@ def reboot_by_hand(name):
     until("a healthy node", lambda: not runner("health", name, "probe=True")[0])
 
 
-@pytest.mark.full
 @keeps(busy)
 def test_command_is_faster_than_its_steps_in_a_script():
     started = time.monotonic()

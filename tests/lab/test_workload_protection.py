@@ -16,7 +16,7 @@ from tests.lab.test_metalk8s import applied
 from tests.lab.test_node_changes import ADDRESSES, write_declaration
 from tests.results import read_deployment
 
-pytestmark = [pytest.mark.slow, runs_on(METALK8S_134)]
+pytestmark = [pytest.mark.full, runs_on(METALK8S_134)]
 
 NODE = workloads.NODE
 SSH = "metalk8s.scality.com/ssh-"
@@ -66,7 +66,6 @@ def test_force_is_refused_while_containers_outlive_the_kubelet():
     kubectl("wait", "--for=condition=Ready", f"node/{NODE}", "--timeout=120s")
 
 
-@pytest.mark.full
 @changes(worker_added)
 def test_webhook_that_rejects_pods_is_named_and_the_node_stays_cordoned() -> None:
     rollouts = count_dns_rollouts()
