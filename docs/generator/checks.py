@@ -31,8 +31,7 @@ cannot be skipped, and a run looks again before it registers or deploys the node
 
 It also looks for a host that was removed with `force=True` and is running again
 (`removed-host-returned`). Without a running minion, that host is missed whenever the Node shows the
-replacement's address. If release 0.3.0 or earlier removed it, it is found only while its
-replacement's Node shows the old address.
+replacement's address.
 """
 
 

@@ -356,7 +356,7 @@ MEANINGS = {
     "network-overlap": "The host has an address inside the Pod or Service network.",
     "no-matching-node": "The names, globs or profiles select no node.",
     "no-terminal": "`confirm=True` has no terminal to ask on.",
-    "node-already-declared": "The arguments describe a node that the pillar already declares.",
+    "node-already-declared": "The arguments describe a node that is already declared.",
     "node-already-deployed": "A request was dropped, because an event only adds a new node.",
     "node-already-rebooted": "An earlier, unfinished run has already rebooted the node.",
     "node-busy": "A job of an interrupted run is still running on the node.",
@@ -377,7 +377,7 @@ MEANINGS = {
     "node-list-outdated": (
         "The ingress Service or node-problem-detector's peer list still has a removed node."
     ),
-    "node-not-declared": "The pillar does not declare a named node.",
+    "node-not-declared": "The declaration does not list a named node.",
     "node-not-deployed": "Certificates cannot be renewed because no deployed Node has this name.",
     "node-not-describable": "`declare` cannot express this Node as a declaration.",
     "node-not-found": "The name is neither declared nor known to the cluster.",

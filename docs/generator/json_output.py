@@ -103,7 +103,9 @@ TABLES = (
         " in `unschedulable_pods`. This is an estimate: it ignores"
         " Pod affinity, topology spread and host ports, applies anti-affinity only"
         f" within a node, and reads the Pods of at most {placement.MAX_NODES_TO_READ} other nodes"
-        " for each node that leaves.",
+        " for each node that leaves. Admission is tried with a dry run, only for Kubernetes's own"
+        " controllers, and not with [the restricted role](restrict-kubeconfig.md) or after eight"
+        " slow or failed attempts. A policy may treat our user differently from a controller.",
         "`cause`",
         placement.CAUSES,
         {

@@ -89,7 +89,7 @@ def render_keys() -> str:
         "Keys under `metalk8s_expand`. See also the built-in [profiles](#profiles) and"
         " the [thresholds](#thresholds)."
     )
-    return f"## Pillar\n\n{introduction}\n\n{format_table(('Key', 'Value', 'Meaning'), rows)}"
+    return f"## Declaration\n\n{introduction}\n\n{format_table(('Key', 'Value', 'Meaning'), rows)}"
 
 
 def _keys(

@@ -30,7 +30,7 @@ HEAD = f"""\
 
 {GENERATED_NOTICE}
 
-[Functions](#functions) · [Pillar](#pillar) · [Profiles](#profiles) ·
+[Functions](#functions) · [Declaration](#declaration) · [Profiles](#profiles) ·
 [Master options](#master-options) · [Supported versions](#supported-versions) · [Ports](#ports) ·
 [Preflight checks](#preflight-checks) · [States](#states) · [Execution module](#execution-module) ·
 [Steps](#steps) · [Events](#events) · [JSON](#json) ·
@@ -39,15 +39,79 @@ HEAD = f"""\
 A colon in the name of a key stands for nesting: write `preflight:skip` as `skip:` indented below
 `preflight:`, never as one key.
 """
+BEFORE_134 = """\
+### Before 134
+
+* Any salt-api job older than ten seconds counts as a deployment from the MetalK8s UI, and blocks a
+  run. A more recent one is not detected.
+* Up to 133.0.13, a deployment that was interrupted in the UI only shows as a cordon. Finish it
+  with `expand NODE redeploy=True`.
+* On minions, `metalk8s_expand_host.certificates` returns PEM text instead of parsed fields.
+* Their Salt has [an unfixed vulnerability](security.md#minions).
+"""
+FILE_LIMITS = """\
+### Limits of its files
+
+A file may be nested 100 levels deep. YAML aliases may expand it to 100,000 values, or to 50 times
+its size if that is more.
+
+[The pillar guard](declare.md#the-pillar-guard) covers `metalk8s_expand.sls`, a directory
+`metalk8s_expand`, any file with that top-level key, and what these include. It also drops the keys
+`networks`, `certificates` and `metalk8s` from such a file, because they would override MetalK8s's.
+"""
+STANDALONE_CLUSTER = """\
+### A cluster without MetalK8s
+
+The pillar key `metalk8s:cluster` has:
+
+* `version`, `bootstrap`: the bootstrap node's version, and its `name`, `address`, `roles` and
+  `taints`
+* `networks`: `pod`, `service`, `dns` (the address of the DNS Service) and `domain`
+* `artifacts`: the store's `url`, its `directory` on the bootstrap node, and the `sha256` of each
+  file by name
+* `images`: references for `etcd`, `kube-apiserver`, `kube-controller-manager`, `kube-scheduler`,
+  `kube-proxy`, `coredns`, `flannel`, `pause` and `busybox`
+* `certificate_days`, `certificate_renew_days`: how long certificates are valid (365), and how
+  early they are renewed (30)
+* `dns_upstream`: name servers for CoreDNS. After a change, apply `metalk8s.roles.bootstrap` on the
+  bootstrap node
+* `cgroup_driver`, `restrict_oom_score_adj`, `kubelet`: options for containerd and the kubelet
+"""
+POD_TEST_LIMITS = """\
+### Limits of the Pod test
+
+One subnet crossing is tested for each node, not every pair of subnets. If the node reaches its
+neighbors, but none of them reaches the other subnet either, the test is inconclusive.
+
+The peer's Pod may start during the deployment. The Pods of a killed run stop after 15 minutes, and
+the next expansion that runs the test deletes them.
+
+Once the test has found the node's routes, `expand` annotates its node-problem-detector Pod if that
+is still pending, so that the kubelet retries at once. The restricted role does not allow this,
+which can cost 15 s.
+"""
+WIPE_LIMITS = """\
+The wipe leaves:
+
+* packages, logs, disks, local volumes and host paths
+* other programs' firewall rules and routes, and until a reboot any that the host's `iptables-save`
+  or `ipset` cannot read
+* anything that is mounted or linked below a wiped path
+
+If a wiped directory is a link, its target is emptied. The removal is refused before any change if
+the target is missing or has an entry that is not known to be the cluster's, and if a data
+directory is on a network file system.
+"""
 
 
 def render_page() -> str:
     sections = (
-        _functions, render_keys, render_profiles, render_master_options, render_versions,
-        render_ports, render_checks, _states, _execution_module, _steps, _events, render_json,
-        _paths,
+        HEAD, _functions(), render_keys(), FILE_LIMITS, STANDALONE_CLUSTER, render_profiles(),
+        render_master_options(), render_versions(), BEFORE_134, render_ports(), render_checks(),
+        POD_TEST_LIMITS, _states(), _execution_module(), _steps(), _events(), render_json(),
+        _paths(),
     )  # fmt: skip
-    return "\n".join([HEAD, *(render() for render in sections)])
+    return "\n".join(sections)
 
 
 def _functions() -> str:
@@ -136,6 +200,5 @@ def _events() -> str:
 
 
 def _paths() -> str:
-    return "## Paths that a removal wipes\n\n" + "".join(
-        f"* `{path}`\n" for path in reset_host.PATHS
-    )
+    paths = "".join(f"* `{path}`\n" for path in reset_host.PATHS)
+    return f"## Paths that a removal wipes\n\n{paths}\n{WIPE_LIMITS}"

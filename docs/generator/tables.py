@@ -16,8 +16,8 @@ from metalk8s_expand.platform.salt.cache import DEFAULT_MAX_STORED_REPORTS
 MASTER_OPTIONS = f"""\
 ## Master options
 
-Set these in a file in `/etc/salt/master.d`, not in the pillar. All are optional, and the paths and
-the context below are examples.
+Set these in a file in `/etc/salt/master.d`, not in the declaration. All are optional, and the
+paths and the context below are examples.
 
 ```yaml
 metalk8s_expand:
@@ -27,7 +27,7 @@ metalk8s_expand:
   context: metalk8s-expand
   # How many reports of runs the master keeps. Default: {DEFAULT_MAX_STORED_REPORTS}.
   keep_reports: {DEFAULT_MAX_STORED_REPORTS}
-# The SSH host keys of nodes that declare none. Default: known_hosts in the pillar's key_directory.
+# The SSH host keys of nodes that declare none. Default: known_hosts in the declared key_directory.
 known_hosts_file: /etc/salt/known_hosts
 # OpenSSH options for all nodes, such as a jump host. Quote a value that has spaces.
 ssh_options: [Compression=yes]

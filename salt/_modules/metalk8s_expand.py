@@ -56,7 +56,7 @@ def manifest(node, **kwargs):
     node
         Name of the node.
     kwargs
-        The node's settings, if the pillar does not list it: ``profile``, ``address``, ``ssh``, …
+        The node's settings, if it is not declared: ``profile``, ``address``, ``ssh``, …
 
     CLI Example:
 
@@ -83,7 +83,7 @@ def manifest(node, **kwargs):
 
 def register(node, dry_run=False, **kwargs):
     """
-    Create a node's Node object, cordoned, or patch the fields that differ from its pillar entry.
+    Create a node's Node object, cordoned, or patch the fields that differ from its declaration.
 
     Returns ``node`` and ``changes``, which is empty if the Node is up to date.
 
@@ -95,7 +95,7 @@ def register(node, dry_run=False, **kwargs):
     dry_run
         Return the changes without making them. The argument ``test=True`` does the same.
     kwargs
-        The node's settings, if the pillar does not list it: ``profile``, ``address``, ``ssh``, …
+        The node's settings, if it is not declared: ``profile``, ``address``, ``ssh``, …
 
     CLI Example:
 
@@ -117,7 +117,7 @@ def register(node, dry_run=False, **kwargs):
 
 def check_ssh(nodes="<default>", profiles="<default>"):
     """
-    Check, in parallel, that salt-ssh can use the hosts of the nodes that the pillar declares.
+    Check, in parallel, that salt-ssh can use the hosts of the nodes that the declaration lists.
 
     Returns ``reached`` and ``unreachable`` (both by node), ``warnings`` and ``retcode``. An
     unreachable host sets ``retcode`` to 4 instead of raising, so that a template can react to it.

@@ -1,5 +1,5 @@
 """
-Add nodes to a MetalK8s cluster from a list in the pillar, and remove or replace them.
+Add nodes to a MetalK8s cluster from one declaration, and remove or replace them.
 
 Declare the nodes under ``metalk8s_expand`` in the pillar of ``<master id>_master``. Every function
 is idempotent: a second run changes nothing and says so. All functions accept ``--out=json``. Quote
@@ -18,8 +18,7 @@ docs/errors.md lists the exit codes.
 The ``problems`` of an error, the ``notes`` of a report and ``warnings`` are lists of messages. For
 programs, ``problem_details``, ``note_details`` and ``warning_details`` have one entry for each
 message, in the same order: a stable ``code`` (``general`` if there is no specific one), the
-``node`` (or None), and the ``message`` without the words that introduce the node. Reports that
-release 0.1.0 stored have no details.
+``node`` (or None), and the ``message`` without the words that introduce the node.
 """
 
 import os
@@ -140,7 +139,7 @@ def plan(
     drain_timeout_s
         Seconds to wait for a drain. See ``expand``.
     kwargs
-        The declaration of a single node that is not in the pillar: ``profile``, ``address``,
+        The settings of a single node that is not declared: ``profile``, ``address``,
         ``ssh``, … Do not confuse ``profile`` with ``profiles``, which selects declared nodes.
 
     CLI Example:
@@ -164,7 +163,7 @@ def manifest(node, **kwargs):
     node
         Name of the node.
     kwargs
-        The node's declaration, if it is not in the pillar: ``profile``, ``address``, ``ssh``, …
+        The node's settings, if it is not declared: ``profile``, ``address``, ``ssh``, …
 
     CLI Example:
 
@@ -187,7 +186,7 @@ def register(node, dry_run=False, **kwargs):
     dry_run
         Return the changes without making them.
     kwargs
-        The node's declaration, if it is not in the pillar: ``profile``, ``address``, ``ssh``, …
+        The node's settings, if it is not declared: ``profile``, ``address``, ``ssh``, …
 
     CLI Example:
 
@@ -201,13 +200,13 @@ def register(node, dry_run=False, **kwargs):
 @_boundary(read_only=True)
 def declare(nodes=None):
     """
-    Generate a pillar declaration from the cluster's existing Nodes, without changing anything.
+    Generate a declaration from the cluster's existing Nodes, without changing anything.
 
     Use it for Nodes that were registered with the MetalK8s UI or kubectl. With this declaration,
     ``plan`` has nothing to do for a healthy node, and ``expand`` deploys any node that was never
     deployed.
 
-    Prints YAML on a terminal. Otherwise returns ``declaration`` (the pillar data), ``yaml``,
+    Prints YAML on a terminal. Otherwise returns ``declaration`` (its data), ``yaml``,
     ``undescribed`` (the Nodes that cannot be declared, such as the bootstrap node, each with the
     reason) and ``left_out`` (by node, the labels and taints that cannot be declared or that an
     agent may maintain, and other clients' NoExecute taints). Exits with 5 if a Node named in
@@ -253,7 +252,7 @@ def check_ssh(nodes=None, profiles=None):
 @_boundary(read_only=True)
 def host_keys(nodes=None, profiles=None):
     """
-    Show the hosts' SSH host keys as lines to paste into the pillar, without changing anything.
+    Show the hosts' SSH host keys as lines to paste into the declaration, without changing anything.
 
     A key is verified if the node's accepted minion vouches for it, and no declared or known key
     contradicts it. Compare any other fingerprint with the one on the host's console before you
@@ -321,7 +320,7 @@ def add_node(
     **kwargs,
 ):
     """
-    Add one node. This is ``expand`` for a single node, which does not have to be in the pillar.
+    Add one node. This is ``expand`` for a single node, which does not have to be declared.
 
     node
         Name of the node.
@@ -345,7 +344,7 @@ def add_node(
     drain_timeout_s
         Seconds to wait for a drain. See ``expand``.
     kwargs
-        The node's declaration, if it is not in the pillar: ``profile``, ``address``, ``ssh``, …
+        The node's settings, if it is not declared: ``profile``, ``address``, ``ssh``, …
 
     CLI Example:
 
@@ -509,7 +508,7 @@ def reboot_node(
         Select only declared nodes with these profiles, as a list or comma-separated.
     sls
         A state to apply between the drain and the reboot, from the saltenv ``base`` or else from
-        the node's own. The pillar's ``deploy_timeout`` limits it, and then the boot.
+        the node's own. The declaration's ``deploy_timeout`` limits it, and then the boot.
     dry_run
         Show the order, the steps and the Pods that stay, without changing anything.
     confirm
@@ -524,7 +523,7 @@ def reboot_node(
     accept_loss
         What may be lost, as for ``remove_node``. Only a Pod that never restarts can need it.
     max_parallel
-        How many workers are rebooted at once. The pillar's ``max_parallel`` does not apply.
+        How many workers are rebooted at once. The declaration's ``max_parallel`` does not apply.
 
     CLI Example:
 
@@ -590,7 +589,7 @@ def remove_node(
         Show the plan on standard error and ask for confirmation first, as ``expand`` does. Only the
         plan shown is run: if it has changed in the meantime, the command exits with 5.
     max_parallel
-        How many workers are drained and wiped at once. Defaults to the pillar's ``max_parallel``.
+        How many workers are drained and wiped at once. Defaults to the declared ``max_parallel``.
     plan
         Run only the plan with this digest from a dry run, or what a failed run has left of it.
     accept_loss
@@ -684,13 +683,12 @@ def replace_node(
 @_boundary()
 def request(node=None, retry=False):
     """
-    Queue a node that the pillar lists, so that the function ``work`` adds it later.
+    Queue a node that the declaration lists, so that the function ``work`` adds it later.
 
     Salt's reactor calls this function in response to an event.
 
     Returns ``node`` and ``changed``, which says whether the queue changed: requesting a node twice
-    queues it once. If the pillar does not declare the node, nothing is queued and the command exits
-    with 2.
+    queues it once. If the node is not declared, nothing is queued and the command exits with 2.
 
     node
         Name of one declared node.
@@ -732,7 +730,7 @@ def status(follow=False, certificates=True, verbose=False):
     Show the state of the cluster, its nodes and recent runs.
 
     Returns an ``overview`` of the cluster, the state of each declared node, the certificate that
-    expires first on each node, ``undeclared`` (Nodes that are not in the pillar), ``now`` (the
+    expires first on each node, ``undeclared`` (Nodes that are not declared), ``now`` (the
     active or interrupted run), ``queue`` (pending requests from events), ``runs`` (the IDs of past
     runs), ``history`` (the command, outcome, nodes and duration in seconds of the last ten runs)
     and ``configuration`` (which kubeconfig is in use). Minions that are down delay the result by
@@ -899,8 +897,8 @@ def trees():
     * ``packaged_beside``: with pip, the directory to add on MetalK8s. It overrides none of
       MetalK8s's files. Both are None if the extension was not installed with pip.
     * ``pillar_guard``: the directory to list in ``pillar_roots`` before your own, so that a mistake
-      in the node list cannot break the master's pillar. It is None if ``saltutil.sync_all`` copied
-      the library, because that copies only Python files.
+      in the declaration cannot break the master's pillar. It is None if ``saltutil.sync_all``
+      copied the library, because that copies only Python files.
     * ``served``: for each saltenv, the ``file_roots`` that contain ``deploy_node.sls``.
     * ``declared``: whether the master's pillar has the key ``metalk8s_expand``.
 

@@ -24,7 +24,7 @@ def __virtual__():
 
 def expanded(name, dry_run=False, **kwargs):
     """
-    Ensure that every node in the pillar, or each selected one, is in the cluster and healthy.
+    Ensure that every node in the declaration, or each selected one, is in the cluster and healthy.
 
     The changes list the steps that modified each node, and the comment contains the report. If the
     run fails or is rejected, the state fails with the reasons.
@@ -80,7 +80,7 @@ def added(name, dry_run=False, **kwargs):
         The arguments of the runner's ``add_node``: ``probe`` (run a test Pod on the node), ``plan``
         (the hash that the runner's ``plan`` returned; the state fails if the planned changes differ
         from those), ``wait_s`` (seconds to wait for the cluster-wide lock), ``accept_loss`` and
-        ``drain_timeout_s``. For a node that the pillar does not list, also its settings:
+        ``drain_timeout_s``. For a node that the declaration does not list, also its settings:
         ``profile``, ``address``, ``ssh``, …
 
     .. code-block:: yaml

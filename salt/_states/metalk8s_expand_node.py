@@ -22,12 +22,12 @@ def __virtual__():
 @state_boundary
 def verified(name, timeout=300, heartbeat=None):
     """
-    Wait until the node matches its entry in the pillar and is healthy: the Node is Ready, its
+    Wait until the node matches its entry in the declaration and is healthy: the Node is Ready, its
     kubelet is alive, its static Pods are running, its etcd member is a voter and its API server
     responds.
 
     name
-        Name of a node that is listed in the pillar or has a Node object.
+        Name of a node that is listed in the declaration or has a Node object.
     timeout
         Seconds to wait. The state then fails and lists the remaining problems.
     heartbeat
@@ -45,8 +45,8 @@ def verified(name, timeout=300, heartbeat=None):
 @state_boundary
 def well(name, timeout=180):
     """
-    Wait until the node is healthy, without comparing it with the pillar: the Node is Ready, its
-    static Pods are running, its etcd member is a voter and its API server responds.
+    Wait until the node is healthy, without comparing it with the declaration: the Node is Ready,
+    its static Pods are running, its etcd member is a voter and its API server responds.
 
     name
         Name of a node that has a Node object.

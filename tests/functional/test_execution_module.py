@@ -49,7 +49,7 @@ def test_salt_cmd_exits_with_4_for_an_unreachable_host(master: ExpandingMaster) 
 def test_salt_cmd_reports_an_undeclared_node(master: ExpandingMaster) -> None:
     result = master.run("salt.cmd", "metalk8s_expand.register", "w-9")
 
-    assert "CommandExecutionError: node w-9: the pillar does not declare" in result.stdout
+    assert "CommandExecutionError: node w-9: the declaration does not list" in result.stdout
 
 
 @pytest.mark.parametrize(("test", "version"), [(False, "2.0"), (True, None)])

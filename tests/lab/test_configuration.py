@@ -63,7 +63,7 @@ def test_empty_nodes_key_is_valid(pillar: str) -> None:
     # The removal is rejected because this is the bootstrap node, not because of the pillar.
     code, result, _ = runner("remove_node", "bootstrap", "dry_run=True")
     assert code != 0
-    assert "the pillar is invalid" not in str(result)
+    assert "the declaration is invalid" not in str(result)
 
 
 def test_declaration_without_version_and_networks_is_planned(pillar: str) -> None:

@@ -81,7 +81,7 @@ def test_reference_shows_the_example_of_a_state_as_yaml(reference: str) -> None:
 
 
 def test_max_parallel_gives_the_limits_of_the_master(reference: str) -> None:
-    _, meaning = read_rows(reference, "Pillar")["max_parallel"]
+    _, meaning = read_rows(reference, "Declaration")["max_parallel"]
     memory_mb = capacity.MEMORY_PER_DEPLOYMENT_MB / capacity.DEPLOYMENT_MEMORY_SHARE
 
     assert f"{capacity._compute_worker_limit(12, 100).maximum} with MetalK8s's default" in meaning

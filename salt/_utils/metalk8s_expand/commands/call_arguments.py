@@ -136,7 +136,7 @@ def _build_word_hint(name: str, parameters: Collection[str], word: str) -> str:
     if addresses.parse_address(word) and _DECLARATION in parameters:
         return f"write address={word}, and select the node's roles with profile=PROFILE"
     if addresses.parse_address(word):
-        return "declare the address in the pillar, or pass it to add_node as address=ADDRESS"
+        return "declare the address, or pass it to add_node as address=ADDRESS"
     if "nodes" in parameters:
         return (
             "write several nodes as one argument, separated by commas; quote a glob, or the shell"

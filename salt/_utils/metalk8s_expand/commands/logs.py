@@ -83,9 +83,9 @@ def _build_ssh_target(ctx: CommandContext, settings: Settings, name: str) -> Tar
         node_obj = ctx.cluster.kube.node(name) or load_manifest(ctx.opts, name)
         if node_obj is None:
             raise ExpandError(
-                "neither the pillar nor a Node has its address",
+                "neither the declaration nor a Node has its address",
                 node=name,
-                hint="start salt-minion on its host, or declare the node in the pillar",
+                hint="start salt-minion on its host, or declare the node",
             )
         node = infer_spec(node_obj, settings.key_directory)
     return roster.build_ssh_targets([node], roster.build_settings(ctx.opts, settings))[0]

@@ -295,12 +295,12 @@ def _build_no_match_error(problems: Sequence[InvalidField]) -> SettingsError:
         message = "the names match no declared node"
     elif len(patterns) > 1:
         code = "node-not-declared"
-        message = "the pillar does not declare these nodes"
+        message = "the declaration does not list these nodes"
     else:
         code = "node-not-declared"
-        message = "the pillar does not declare this node"
+        message = "the declaration does not list this node"
         command = build_command("add_node", patterns[0], profile="PROFILE", address="ADDRESS")
-        hint = Hint("if the name is right, declare the node in the pillar, or run: ", command)
+        hint = Hint("if the name is right, declare the node, or run: ", command)
     if any(str(problem.value).endswith((".yaml", ".yml")) for problem in problems):
         hint = "put the glob into quotes, otherwise the shell expands it to file names"
     node = join_names(patterns) if patterns else None

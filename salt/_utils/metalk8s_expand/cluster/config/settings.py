@@ -137,7 +137,7 @@ class Settings:
             ]
             subject = "this node" if len(unknown) == 1 else "these nodes"
             raise SettingsError(
-                f"the pillar does not declare {subject}",
+                f"the declaration does not list {subject}",
                 code="node-not-declared",
                 node=", ".join(unknown),
                 hint=hint,
@@ -230,7 +230,7 @@ def with_node(settings: Settings, name: str, overrides: Mapping[str, object]) ->
         reader.reject("version", "is missing", MISSING_VERSION_HINT)
     if name in settings.nodes:
         hint = "change it there, or omit the arguments"
-        duplicate = InvalidField(f"{PILLAR}:nodes", name, "is declared in the pillar", hint)
+        duplicate = InvalidField(f"{PILLAR}:nodes", name, "is already declared", hint)
         # Do not report missing keys, which the pillar provides. Invalid ones may be typos.
         invalid_arguments = [problem for problem in problems if problem.value is not None]
         problems = [duplicate, *invalid_arguments]
@@ -321,7 +321,7 @@ def raise_problems(
 def build_pillar_error(problems: Problems) -> SettingsError | None:
     if not problems:
         return None
-    message = "the pillar is invalid; nothing was changed"
+    message = "the declaration is invalid; nothing was changed"
     return SettingsError(message, code="invalid-declaration", problems=problems, hint=_FIX_HINT)
 
 

@@ -178,5 +178,5 @@ def _parse_declaration(pillar: Mapping[str, Any], opts: Mapping[str, Any]) -> Se
     if PILLAR_KEY not in pillar:
         raise build_missing_declaration_error(opts)
     declared = settings.parse(pillar[PILLAR_KEY])
-    log.debug("The pillar declares %d nodes", len(declared.nodes))
+    log.debug("The declaration lists %d nodes", len(declared.nodes))
     return declared

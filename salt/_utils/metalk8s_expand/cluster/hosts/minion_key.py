@@ -254,7 +254,8 @@ def _wait_for_minion_units(ssh: SshClient, target: Target, timeout: float, clock
 def _format_redeploy_hint(name: str) -> Hint:
     command = build_command("expand", name, redeploy=True)
     return Hint(
-        "add the node to the pillar if it is not there, and redeploy it on the master: ", command
+        "add the node to the declaration if it is not there, and redeploy it on the master: ",
+        command,
     )
 
 

@@ -173,7 +173,7 @@ def _resolve_ssh(
         return declared[name].ssh
     if name not in nodes:
         raise SettingsError(
-            "no Node of this name exists, and the pillar does not declare it",
+            "no Node of this name exists, and the declaration does not list it",
             code="node-not-found",
             node=name,
             hint=Hint("list the known nodes on the master: ", build_command("status")),

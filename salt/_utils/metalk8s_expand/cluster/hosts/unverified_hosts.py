@@ -45,7 +45,7 @@ def find_warnings(
         return []
     message = Hint(
         f"nothing verifies the SSH host key of {format_names(names)}: it is not in"
-        f" {shared.known_hosts}, and the pillar has host_keys: {HOST_KEYS_ACCEPT_NEW}. ",
+        f" {shared.known_hosts}, and the declaration has host_keys: {HOST_KEYS_ACCEPT_NEW}. ",
         _advise_declaring(names),
     )
     return [to_problem(message)]

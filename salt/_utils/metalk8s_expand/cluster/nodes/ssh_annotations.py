@@ -99,7 +99,7 @@ def parse_annotations(
 
     if HOST not in values:
         hint = Hint(
-            "declare the node in the pillar, or run on the bootstrap node: ",
+            "declare the node, or run on the bootstrap node: ",
             Command(f"kubectl annotate node {name} {HOST}=ADDRESS"),
         )
         actual = sorted(map(str, values)) if isinstance(annotations, Mapping) else annotations

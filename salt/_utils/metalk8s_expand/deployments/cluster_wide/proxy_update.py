@@ -130,8 +130,8 @@ def note_declared_masters(operation: Operation, removed: Collection[str]) -> Non
     masters = [name for name in removed if _is_declared_master(operation.settings, name)]
     if masters and _list_standalone_nodes(operation.run.cluster):
         note = (
-            f"the API proxies list {format_first_names(masters)} as long as the pillar does; they"
-            " skip a server that does not respond"
+            f"the API proxies list {format_first_names(masters)} as long as the declaration does;"
+            " they skip a server that does not respond"
         )
         operation.notes.append(to_problem(note))
 

@@ -98,7 +98,7 @@ CONFLICTING_JOB_PATTERN = re.compile(
 )
 SLOW_LEARNER_HINT = (
     "if etcd's log on the node shows that it was still receiving the database, raise"
-    " metalk8s_expand:learner_timeout in the pillar, and keep deploy_timeout above it"
+    " metalk8s_expand:learner_timeout in the declaration, and keep deploy_timeout above it"
 )
 
 
@@ -517,7 +517,7 @@ def _ensure_job_is_running(
                 "; if not, read its result: ",
                 Command(f"salt-run jobs.lookup_jid {job}"),
                 "; if the host or its network is just slow, raise"
-                " metalk8s_expand:deploy_timeout in the pillar",
+                " metalk8s_expand:deploy_timeout in the declaration",
             ),
             job=job,
         )

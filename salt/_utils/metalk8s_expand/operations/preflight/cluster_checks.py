@@ -290,7 +290,8 @@ def find_saltenv_blockers(files: FileServer, nodes: Sequence[NodeSpec]) -> dict[
         options = f"these saltenvs provide it: {usable}" if usable else "no saltenv provides it"
         message = (
             f"the saltenv {saltenv}, needed to deploy {format_first_names(names)}, {problem}:"
-            f" correct the version in the pillar, or serve its tree under file_roots; {options}"
+            f" correct the version in the declaration, or serve its tree under file_roots;"
+            f" {options}"
         )
         blockers.update(dict.fromkeys(names, to_problem(message)))
     return blockers

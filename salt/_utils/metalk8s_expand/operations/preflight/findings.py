@@ -157,11 +157,11 @@ def run_check(host: CheckContext, name: str) -> CheckFailure | None:
             advice = Hint(
                 error.hint or "repair what makes its files hang or unreadable, such as a mount",
                 f"; if you know that this host is {host.name} or unused, add {name} to"
-                " preflight:skip in the pillar; then run the same command again",
+                " preflight:skip in the declaration; then run the same command again",
             )
             wanted = "proof that nothing else uses the host or its name"
             return CheckFailure(error.message, wanted, advice, explained_by=(CheckName.PRIVILEGE,))
-        hint = error.hint or f"check it by hand, or add {name} to preflight:skip in the pillar"
+        hint = error.hint or f"check it by hand, or add {name} to preflight:skip in the declaration"
         return CheckFailure(
             error.message, "a known value", hint, Severity.UNKNOWN, error.explained_by
         )
@@ -169,7 +169,7 @@ def run_check(host: CheckContext, name: str) -> CheckFailure | None:
         return CheckFailure(
             f"the check itself failed: {tracebacks.record(error)}",
             "a result",
-            f"please report this bug; to continue, add {name} to preflight:skip in the pillar",
+            f"please report this bug; to continue, add {name} to preflight:skip in the declaration",
             code=f"{name}-internal-error",
         )
 

@@ -38,9 +38,9 @@ NOT_VERIFIED = (
     "NOT VERIFIED: keys with that mark come from the network, and could be forged.\n"
     "Check that each fingerprint is among those that the host's console shows for:\n"
     f"  {PRINT_FINGERPRINTS.text}\n"
-    "Then put each line below in the pillar, replacing the node's entry if it has one."
+    "Then put each line below in the declaration, replacing the node's entry if it has one."
 )
-VERIFIED = "Put each line below in the pillar, replacing the node's entry if it has one."
+VERIFIED = "Put each line below in the declaration, replacing the node's entry if it has one."
 
 
 def render_preflight(result: PreflightResult) -> list[Block]:

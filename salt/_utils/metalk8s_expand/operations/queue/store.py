@@ -85,7 +85,7 @@ def submit_request(
     name = parse_node_name(node)
     # Check the queue first, so that duplicate events do not each render the pillar.
     if name not in read_requests(kube) and name not in load_settings().nodes:
-        raise build_rejection(name, "the pillar does not declare it")
+        raise build_rejection(name, "the declaration does not list it")
     return {"node": name, "changed": store_request(kube, name, retry, clock=clock)}
 
 

@@ -140,7 +140,7 @@ class QueueWorker:
         undeclared = [name for name in requests if name not in settings.nodes]
         if undeclared:
             log.warning(
-                "dropping the requests for nodes that the pillar no longer declares: %s",
+                "dropping the requests for nodes that the declaration no longer lists: %s",
                 ascii(undeclared[:MAX_LOGGED_NAMES]),
             )
             delete_requests(self.kube, undeclared, self.clock)

@@ -153,7 +153,7 @@ def inspect_host(
     being raised.
     """
     if node is None:
-        return HostInventory(failure="neither the pillar nor a Node has its address")
+        return HostInventory(failure="neither the declaration nor a Node has its address")
     try:
         response = run_action(cluster, settings, node, INSPECT)
     except UnreachableError as error:

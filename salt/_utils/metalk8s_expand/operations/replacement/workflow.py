@@ -294,7 +294,7 @@ def _finish(
         # Until now, a killed run needed this record to tell the old name from a typo.
         run.journal.update(old, unfinished=None)
         if old in settings.nodes:
-            message = f"the pillar still declares {old}, which stays out; delete it there"
+            message = f"the declaration still lists {old}, which stays out; delete it there"
             result = result.with_notes(Problem("node-still-declared", message))
     if plan.order is not Order.ADD_ONLY:
         return result.with_details({"replaced": old})

@@ -314,7 +314,7 @@ def parse_response(output: str, mark: str) -> dict[str, Any] | None:
 def build_ssh_hint(node: str) -> Hint:
     """Suggest ``check_ssh``, which works only for a declared node."""
     return Hint(
-        "add the node to the pillar if it is not there, and test SSH on the master: ",
+        "add the node to the declaration if it is not there, and test SSH on the master: ",
         build_command("check_ssh", node),
     )
 

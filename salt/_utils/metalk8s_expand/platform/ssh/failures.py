@@ -37,7 +37,7 @@ AUTHORIZE_KEY = Hint(
     Command("ssh-keygen -y -f {key}"),
 )
 _DECLARE_KEY = Hint(
-    "if it matches, put ssh:host_key in the pillar as printed on the master by: ",
+    "if it matches, put ssh:host_key in the declaration as printed on the master by: ",
     Command("{host_keys_command}"),
 )
 
@@ -50,31 +50,31 @@ HINTS: Mapping[str, Text] = {
         " /etc/ssh/ssh_config"
     ),
     "name-does-not-resolve": Hint(
-        "correct ssh:host in the pillar, or add the name to DNS; test it on the master: ",
+        "correct ssh:host in the declaration, or add the name to DNS; test it on the master: ",
         Command("getent hosts {host}"),
     ),
     "no-route": Hint(
-        "check that the host is up, that its address in the pillar is right, and that no firewall"
-        " rejects port {port}; show the route on the bootstrap node: ",
+        "check that the host is up, that its address in the declaration is right, and that no"
+        " firewall rejects port {port}; show the route on the bootstrap node: ",
         Command("ip route get {host}"),
     ),
     "connection-refused": Hint(
-        "if sshd does not use port {port}, correct ssh:port in the pillar; otherwise start it on"
-        " the host: ",
+        "if sshd does not use port {port}, correct ssh:port in the declaration; otherwise start it"
+        " on the host: ",
         Command("systemctl enable --now sshd"),
     ),
     "time-out": (
-        "check that the host is up, that its address in the pillar is right, and that no firewall"
-        " drops connections to port {port}"
+        "check that the host is up, that its address in the declaration is right, and that no"
+        " firewall drops connections to port {port}"
     ),
     "banner-time-out": Hint(
         "check on the host that port {port} belongs to sshd: ",
         Command("ss -ltnp sport = :{port}"),
-        "; if it does not, correct ssh:port in the pillar; if it does, check the host's load and"
-        " memory",
+        "; if it does not, correct ssh:port in the declaration; if it does, check the host's load"
+        " and memory",
     ),
     "not-ssh": Hint(
-        "set ssh:port in the pillar to the port of sshd; show it on the host: ",
+        "set ssh:port in the declaration to the port of sshd; show it on the host: ",
         Command("sshd -T | grep -w ^port"),
     ),
     "connection-closed": (
@@ -93,10 +93,10 @@ HINTS: Mapping[str, Text] = {
     ),
     "host-key-revoked": (
         "replace the host's key, which known_hosts marks as revoked, and put the new one in the"
-        " pillar as ssh:host_key"
+        " declaration as ssh:host_key"
     ),
     "key-file-missing": (
-        "correct ssh:key_path in the pillar, or copy the private key to {key} on {key_machine}"
+        "correct ssh:key_path in the declaration, or copy the private key to {key} on {key_machine}"
     ),
     "key-file-unreadable": "on {key_machine}, let the user that runs the Salt master read {key}",
     "key-file-mode": Hint("restrict the file on {key_machine}: ", Command("chmod 600 {key}")),
@@ -106,11 +106,11 @@ HINTS: Mapping[str, Text] = {
         Command("ssh-keygen -p -N '' -f {key}"),
     ),
     "key-file-invalid": (
-        "set ssh:key_path in the pillar to a private key in OpenSSH or PEM format, not to its .pub"
-        " file"
+        "set ssh:key_path in the declaration to a private key in OpenSSH or PEM format, not to its"
+        " .pub file"
     ),
     "key-refused-or-user-unknown": Hint(
-        "if {user} is the wrong account, correct ssh:user in the pillar; otherwise ",
+        "if {user} is the wrong account, correct ssh:user in the declaration; otherwise ",
         AUTHORIZE_KEY,
         "; if the key is already there, sshd's log has the reason",
     ),
@@ -203,7 +203,7 @@ _THROTTLED_HINT = (
     " penalties, and raise that limit in /etc/ssh/sshd_config or stop the clients that exhaust it"
 )
 _JUMP_HOST_BUSY_HINT = (
-    "lower metalk8s_expand:ssh_parallel in the pillar to less than the jump host's MaxStartups"
+    "lower metalk8s_expand:ssh_parallel in the declaration to less than the jump host's MaxStartups"
     " (10 by default), or raise that limit in its /etc/ssh/sshd_config"
 )
 _TEST_JUMP_HOST = Hint("test it on the master: ", Command("{login_command} true"))
@@ -218,14 +218,14 @@ _JUMP_HOST_HINTS: tuple[tuple[str, Text], ...] = (
         r"open failed: connect failed: Connection refused",
         Hint(
             "the jump host works, but the host refuses the connection; if sshd does not use port"
-            " {port}, correct ssh:port in the pillar; otherwise start it on the host: ",
+            " {port}, correct ssh:port in the declaration; otherwise start it on the host: ",
             Command("systemctl enable --now sshd"),
         ),
     ),
     (
         r"open failed: connect failed",
         "the jump host works, but cannot reach {host}; check that the host is up, that its address"
-        " in the pillar is right, and that no firewall blocks port {port}",
+        " in the declaration is right, and that no firewall blocks port {port}",
     ),
     (
         r"Host key verification failed",
@@ -338,7 +338,7 @@ def explain_missing_command(message: str, output: str) -> SSHFailure:
             Command("usermod --shell /bin/bash {user}"),
         )
     elif match := _OTHER_USER.search(output):
-        hint = Hint("in the pillar, set ssh:user to {other_user} and ssh:sudo to true")
+        hint = Hint("in the declaration, set ssh:user to {other_user} and ssh:sudo to true")
         return SSHFailure(NO_COMMAND, message, hint, {"other_user": match[1]})
     else:
         return SSHFailure(NO_COMMAND, message)

@@ -86,8 +86,8 @@ def refused(nodes: Any = None, profiles: Any = None) -> SettingsError:
 @pytest.mark.parametrize(
     ("nodes", "profiles", "what", "problems"),
     [
-        ("worker-9", None, "does not declare this node", ["nodes: is not declared (found 'worker-9'); did you mean worker-"]),
-        ("a,b", None, "does not declare these nodes", ["is not declared (found 'a')", "is not declared (found 'b')"]),
+        ("worker-9", None, "does not list this node", ["nodes: is not declared (found 'worker-9'); did you mean worker-"]),
+        ("a,b", None, "does not list these nodes", ["is not declared (found 'a')", "is not declared (found 'b')"]),
         ("", None, "arguments are invalid", ["nodes: is empty (found '')"]),
         (7, None, "arguments are invalid", ["(found 7); write the name in two pairs of quotes, as \"'0012'\""]),
         (["cp-1", 12], None, "arguments are invalid", ["(found 12); write the name in two pairs of quotes"]),

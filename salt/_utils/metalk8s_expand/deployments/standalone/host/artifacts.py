@@ -64,7 +64,7 @@ _HINTS: Mapping[str, tuple[str, str]] = {
         " checksum in the pillar",
         "",
     ),
-    minion_script.NOT_ROOT: ("set ssh:sudo to true, or ssh:user to root, in the pillar", ""),
+    minion_script.NOT_ROOT: ("set ssh:sudo to true, or ssh:user to root, in the declaration", ""),
     minion_script.MINION_NOT_STARTED: (
         "to see why the minion does not start, run as root on {host}: ",
         "journalctl --unit salt-minion --lines 30",

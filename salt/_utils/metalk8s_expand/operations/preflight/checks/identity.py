@@ -53,8 +53,8 @@ def check_hostname(host: CheckContext) -> CheckFailure | None:
             f"{hostname}, which is another node",
             host.name,
             Hint(
-                "correct the node's address or ssh:host in the pillar; if this is the right host"
-                " and it is a clone, run as root on it: ",
+                "correct the node's address or ssh:host in the declaration; if this is the right"
+                " host and it is a clone, run as root on it: ",
                 Command(f"hostnamectl set-hostname {host.name}"),
             ),
             code="hostname-duplicate",
@@ -111,13 +111,13 @@ def check_product_uuid(host: CheckContext) -> CheckFailure | None:
         f"{uuid}, also on {', '.join(duplicates)}",
         "a unique one",
         "give the virtual machine a unique UUID in its hypervisor; if the firmware of these"
-        " machines reports a constant, add product-uuid to preflight:skip in the pillar",
+        " machines reports a constant, add product-uuid to preflight:skip in the declaration",
     )
 
 
 @check(CheckName.MAC)
 def check_mac(host: CheckContext) -> CheckFailure | None:
-    """Check that the interface with the node's address from the pillar has a unique MAC address.
+    """Check that the interface with the node's declared address has a unique MAC address.
 
     Other interfaces are ignored: a management controller, for example, can have the same MAC on
     many machines. An interface without a MAC, such as a tunnel, cannot be a duplicate.
@@ -161,7 +161,7 @@ def check_address(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             ", ".join(usable) or "none",
             declared,
-            "correct the node's address or ssh:host in the pillar",
+            "correct the node's address or ssh:host in the declaration",
             code="address-missing",
         )
     if replaced := host.replaced_node:
@@ -203,8 +203,8 @@ def _check_known_machines(host: CheckContext) -> CheckFailure | None:
             return CheckFailure(
                 f"{address}, also on {', '.join(names)}",
                 "a unique one",
-                "give one of these machines another address; if it is this host, update the pillar"
-                " too",
+                "give one of these machines another address; if it is this host, update the"
+                " declaration too",
                 code="address-duplicate",
             )
     return None
@@ -224,8 +224,9 @@ def _check_arp_replies(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             "; ".join(duplicates),
             "a unique one",
-            "give one of these machines another address; if it is this host, update the pillar too."
-            " If that MAC is a router with proxy ARP, add address to preflight:skip in the pillar",
+            "give one of these machines another address; if it is this host, update the declaration"
+            " too. If that MAC is a router with proxy ARP, add address to preflight:skip in the"
+            " declaration",
             code="address-duplicate",
         )
     if untested := [address for address, macs in probed.items() if macs is None]:

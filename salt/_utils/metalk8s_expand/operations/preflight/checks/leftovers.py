@@ -335,7 +335,7 @@ def _find_key_conflict(host: CheckContext) -> str | None:
 
 @check(CheckName.VERSION)
 def check_version(host: CheckContext) -> CheckFailure | None:
-    """Check that the node's version in the pillar matches the cluster's version."""
+    """Check that the node's declared version matches the cluster's version."""
     cluster_version = host.cluster.version
     if not cluster_version:
         raise UnknownFactError(
@@ -349,7 +349,7 @@ def check_version(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             host.node.version,
             cluster_version,
-            "correct the node's version in the pillar, or upgrade the cluster first",
+            "correct the node's version in the declaration, or upgrade the cluster first",
         )
     if cluster_version in host.cluster.unreadable_versions:
         name = saltenv.format_saltenv(cluster_version)

@@ -116,7 +116,7 @@ def check_planes(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             "; ".join(problems),
             "an address in each plane, and the declared address in the control plane",
-            "configure the missing address on the host, or correct the address in the pillar",
+            "configure the missing address on the host, or correct the address in the declaration",
             code="planes-no-address",
         )
     if config is None:
