@@ -3,4 +3,4 @@
 Keep this file free of state: Salt can load it twice when the library is synced.
 """
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
