@@ -51,8 +51,8 @@ class _NamePattern(NamedTuple):
     width: int
 
 
-def compress_names(names: Iterable[str]) -> list[str]:
-    """Compress numbered names into ranges, in order of first appearance.
+def compress_names(names: Iterable[str]) -> dict[str, int]:
+    """Compress numbered names into ranges, with their sizes, in order of first appearance.
 
     ``w-[1-3,7]`` stands for w-1, w-2, w-3 and w-7, and ``w-[08-11]`` for w-08, w-09, w-10 and
     w-11. Every name is in exactly one range. A name that resembles no other is returned unchanged.
@@ -75,10 +75,10 @@ def compress_names(names: Iterable[str]) -> list[str]:
             pattern = pattern._replace(width=0)
         groups.setdefault(pattern, []).append(int(match["digits"]))
 
-    return [
-        key if isinstance(key, str) else _format_ranges(key, sorted(numbers))
+    return {
+        key if isinstance(key, str) else _format_ranges(key, sorted(numbers)): len(numbers) or 1
         for key, numbers in groups.items()
-    ]
+    }
 
 
 def format_names(names: Sequence[str], longest: int = 200) -> str:
@@ -94,18 +94,18 @@ def format_names(names: Sequence[str], longest: int = 200) -> str:
         if listed and len(", ".join([*listed, name_range])) > longest:
             break
         listed.append(name_range[: longest - 1] + "…" if len(name_range) > longest else name_range)
-    return _join_with_remainder(listed, len(ranges))
+    return _join_with_remainder(listed, sum(list(ranges.values())[len(listed) :]))
 
 
 def format_first_names(names: Sequence[str]) -> str:
     """Join the first few names with commas, and replace the rest with "and N more"."""
-    return _join_with_remainder(names[:MAX_FIRST_NAMES], len(names))
+    return _join_with_remainder(names[:MAX_FIRST_NAMES], len(names) - MAX_FIRST_NAMES)
 
 
-def _join_with_remainder(listed: Sequence[str], total: int) -> str:
+def _join_with_remainder(listed: Sequence[str], omitted: int) -> str:
     text = ", ".join(listed)
-    if total > len(listed):
-        text += f" and {total - len(listed)} more"
+    if omitted > 0:
+        text += f" and {omitted} more"
     return text
 
 

@@ -52,7 +52,7 @@ def expanded(text: str) -> list[str]:
     ],
 )
 def test_ranges_of_names(names: list[str], expected: list[str]) -> None:
-    assert compress_names(names) == expected
+    assert list(compress_names(names)) == expected
 
 
 @given(st.one_of(NAMES, NUMBERED))
@@ -76,3 +76,9 @@ def test_list_of_many_names_is_bounded(names: list[str], longest: int) -> None:
 def test_list_of_unrelated_names_counts_the_others() -> None:
     names = [f"{letter}host" for letter in "abcdefghijklmnop"]
     assert format_names(names, 30) == "ahost, bhost, chost, dhost and 12 more"
+
+
+def test_the_remainder_counts_names_and_not_ranges() -> None:
+    names = ["infra-1", *(f"node-{number}" for number in range(0, 200, 2))]
+
+    assert format_names(names, 30) == "infra-1 and 100 more"
