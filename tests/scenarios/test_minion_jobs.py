@@ -45,6 +45,19 @@ def test_a_dead_minion_of_a_worker_is_waited_for_only_during_one_check(tmp_path,
     assert asked == ({"test.ping": MAX_PING_ATTEMPTS} if "cp-1" in new else {})
 
 
+def test_a_declared_worker_whose_minion_is_dead_is_not_asked_for_its_proxy_in_the_plan(tmp_path):
+    cluster = Cluster(tmp_path)
+    cluster.add("w-1")
+    cluster.stop("w-1", MINION)
+    cluster.declare("cp-1", "cp-2")
+    cluster.minions.asked.clear()
+
+    assert cluster.run("plan")["retcode"] == 0
+
+    jobs = [job for names, job, _ in cluster.minions.asked if "w-1" in names]
+    assert jobs == ["test.ping"] * MAX_PING_ATTEMPTS
+
+
 def test_a_new_worker_reveals_the_proxies_that_lack_a_master_added_by_hand(tmp_path):
     cluster = Cluster(tmp_path)
     cluster.add("cp-1", "w-1")

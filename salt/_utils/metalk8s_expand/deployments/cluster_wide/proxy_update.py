@@ -36,7 +36,7 @@ def inspect_proxies(cluster: ClusterContext) -> Proxies:
 
 
 def find_pending(cluster: ClusterContext, only: Container[str] | None = None) -> list[str]:
-    """Return the nodes whose proxy needs an update now. ``only`` limits the search."""
+    """Return the nodes whose proxy needs an update now. Those outside ``only`` may be missed."""
     found = (each.find_pending_proxies(cluster, only) for each in _UPDATE_ORDER)
     return sorted(chain.from_iterable(found))
 
@@ -46,13 +46,16 @@ def find_restarts(
     names: Collection[str],
     new_versions: Mapping[str, str],
     removed: str = "",
+    silent: Container[str] = (),
 ) -> dict[str, str]:
     """Return those of these nodes whose proxy an update would restart, with the reasons.
 
     ``new_versions`` has the version of each node that is about to be deployed. The node
-    ``removed`` leaves before that.
+    ``removed`` leaves before that. The ``silent`` minions are not asked.
     """
-    return metalk8s_proxies.find_obstacles(cluster, names, new_versions, removed) if names else {}
+    if not names:
+        return {}
+    return metalk8s_proxies.find_obstacles(cluster, names, new_versions, removed, silent)
 
 
 def may_restart_in_deployment(cluster: ClusterContext, version: str) -> bool:

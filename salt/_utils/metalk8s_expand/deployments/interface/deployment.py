@@ -83,7 +83,7 @@ class Deployment(ABC):
     def find_pending_proxies(
         self, cluster: ClusterContext, only: Container[str] | None
     ) -> list[str]:
-        """Return the nodes whose API proxy needs an update now. ``only`` limits the search."""
+        """Return the nodes whose proxy needs an update. Those outside ``only`` may be missed."""
 
     @abstractmethod
     def update_proxies(self, operation: Operation, scope: ProxyScope) -> None:

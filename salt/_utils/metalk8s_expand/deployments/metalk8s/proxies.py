@@ -214,13 +214,14 @@ def find_obstacles(
     names: Collection[str],
     new_versions: Mapping[str, str],
     removed: str = "",
+    silent: Container[str] = (),
 ) -> dict[str, str]:
     """Return why a reload cannot work, for those of these nodes to which that applies.
 
     ``new_versions`` has the version of each node that is about to be deployed. The node
-    ``removed`` leaves before that.
+    ``removed`` leaves before that. The ``silent`` minions are not asked.
     """
-    proxies = inspect(cluster, only=set(names), stopping=removed)
+    proxies = inspect(cluster, only=set(names), stopping=removed, silent=silent)
     obstacles = {}
     for name in proxies.nodes.keys() & set(names):
         if obstacle := find_node_obstacle(cluster, proxies.nodes[name]):

@@ -87,7 +87,7 @@ def _build_proxy_scope(expansion: Expansion, plan: Plan) -> ProxyScope:
         required=frozenset(plan.deferred_work.get(UPDATE_PROXIES, ())),
         restartable=frozenset(plan.deferred_work.get(RESTART_PROXIES, ())),
         failed=frozenset(expansion.errors),
-        silent=frozenset(plan.silent_minions),
+        silent=frozenset(plan.silent_minions) | plan.reconnecting.intersection(expansion.errors),
         new_masters=frozenset(name for name, roles in new_roles.items() if MASTER in roles),
     )
 

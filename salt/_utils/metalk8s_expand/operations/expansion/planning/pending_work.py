@@ -142,14 +142,15 @@ def _find_outdated_proxies(
     A master that was added by hand also leaves the other masters' proxies outdated, and a run
     labels each proxy that it fails to update.
     """
+    responding = snapshot.nodes.keys() - {*plan.silent_minions, *plan.reconnecting}
     if plan.deploying and not any(each.node.is_master for each in plan.nodes):
         sample = {get_name(node_obj) for node_obj in snapshot.control_plane}
         sample.update(
             n for n, obj in snapshot.nodes.items() if STALE_PROXY_LABEL in get_labels(obj)
         )
-        if not proxy_update.find_pending(cluster, sample.difference(plan.silent_minions)):
+        if not proxy_update.find_pending(cluster, sample & responding):
             return set()
-    return set(proxy_update.find_pending(cluster, snapshot.nodes.keys() - plan.silent_minions))
+    return set(proxy_update.find_pending(cluster, responding))
 
 
 def _find_affected_proxies(snapshot: ClusterSnapshot, plan: Plan) -> set[str]:
@@ -192,9 +193,9 @@ def _find_proxy_restarts(
     """Return why some of these proxies cannot be reloaded. The run restarts no others."""
     deploying = plan.deploying
     versions = {each.name: each.node.version for each in plan.nodes if each.name in deploying}
-    responding = set(proxies).difference(plan.silent_minions)
+    silent = {*plan.silent_minions, *plan.reconnecting}
     try:
-        return proxy_update.find_restarts(cluster, responding, versions, snapshot.removed)
+        return proxy_update.find_restarts(cluster, proxies, versions, snapshot.removed, silent)
     except UnreachableError:
         # The plan already warns that the proxies cannot be read.
         return {}

@@ -46,7 +46,6 @@ from metalk8s_expand.platform.messages import (
     serialize_texts,
     to_problem,
 )
-from metalk8s_expand.platform.salt.minions import Silence
 from metalk8s_expand.runs.options import DRAIN_TIMEOUT_S
 from metalk8s_expand.runs.plans import (
     ADDITION,
@@ -391,8 +390,8 @@ class Plan(BasePlan):
     pod_network: PodNetworkStatus | None = None
     # The minions whose entries in the Salt mine the deployments read.
     mine_sources: frozenset[str] = frozenset()
-    # The minions outside the plan that have missed its pings. The run does not wait for them again.
-    silent_minions: Mapping[str, Silence] = field(default_factory=dict)
+    # Why minions outside the plan have missed its pings. The run does not wait for them again.
+    silent_minions: Mapping[str, str] = field(default_factory=dict)
     # The ``canary`` setting: whether one node may be deployed first to test the Pod network.
     allows_canary: bool = True
     # Follow-up work that earlier runs left unfinished, such as a restart of CoreDNS: node names by
@@ -458,6 +457,10 @@ class Plan(BasePlan):
     def hosts_to_check(self) -> list[NodeSpec]:
         """The nodes whose hosts the run will change, and therefore checks first."""
         return [plan.node for plan in self.nodes if plan.has_step(StepName.CHECK_SSH)]
+
+    @property
+    def reconnecting(self) -> set[str]:
+        return {each.name for each in self.nodes if each.has_step(StepName.RECONNECT)}
 
     @property
     def deploying(self) -> set[str]:
