@@ -60,7 +60,7 @@ its size if that is more.
 `networks`, `certificates` and `metalk8s` from such a file, because they would override MetalK8s's.
 """
 STANDALONE_CLUSTER = """\
-### A cluster without MetalK8s
+## A cluster without MetalK8s
 
 The pillar key `metalk8s:cluster` has:
 

@@ -230,7 +230,7 @@ def with_node(settings: Settings, name: str, overrides: Mapping[str, object]) ->
         reader.reject("version", "is missing", MISSING_VERSION_HINT)
     if name in settings.nodes:
         hint = "change it there, or omit the arguments"
-        duplicate = InvalidField(f"{PILLAR}:nodes", name, "is already declared", hint)
+        duplicate = InvalidField(f"{PILLAR}:nodes", name, "is already in the declaration", hint)
         # Do not report missing keys, which the pillar provides. Invalid ones may be typos.
         invalid_arguments = [problem for problem in problems if problem.value is not None]
         problems = [duplicate, *invalid_arguments]
