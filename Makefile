@@ -31,7 +31,7 @@ INSTALL_PYTHON := @command -v python3 >/dev/null || { apt-get update -qq && apt-
 # Salt jobs of another test for a concurrent operation.
 parallel = $(PYTEST) --tx '$(1)*popen//python=tests/sandbox $(BIN)/python'
 # Many tests wait for a subprocess, so it pays to have more processes than cores.
-RUN_BY_TEST = $(call parallel,4) --dist worksteal
+RUN_BY_TEST = $(call parallel,3) --dist worksteal
 # The tests of a file share a master or an API server.
 RUN_BY_FILE = $(call parallel,4) --dist loadfile
 IN_TEST := not slow and not full

@@ -101,7 +101,6 @@ def apply(request, tmp_path):
     return apply
 
 
-@pytest.mark.slow
 def test_no_ops_keep_their_order_and_load_no_other_state_modules(apply, tmp_path):
     sls = """
 highstate: test.succeed_with_changes
@@ -119,7 +118,6 @@ last: test.nop
     assert not (tmp_path / "loaded").exists()
 
 
-@pytest.mark.slow
 def test_no_ops_ignore_their_triggers_and_pass_on_failures(apply):
     sls = """
 changed: test.succeed_with_changes
@@ -136,7 +134,6 @@ dependent: {test.nop: [require: [require]]}
     assert [name for name, ok in results if not ok] == ["failed", "require", "dependent"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "requisite",
     ["prereq: [test: kill]", "require_any: [kill, failed]", "watch_any: [kill, failed]"],

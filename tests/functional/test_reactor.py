@@ -255,7 +255,6 @@ def test_step_event_is_received_on_bus(running: dict[str, Any]) -> None:
     assert {key: event["data"][key] for key in payload} == payload
 
 
-@pytest.mark.slow
 def test_missing_bus_causes_no_error_and_no_long_delay(master: SaltMaster, tmp_path: Path) -> None:
     missing_bus = EventBus({**masters.opts(master), "sock_dir": str(tmp_path)})
     connect = mock.Mock(wraps=salt.utils.event.get_master_event)

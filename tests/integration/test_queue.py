@@ -42,7 +42,6 @@ def at_once(server: ApiServer, names: list[str]) -> list[bool]:
         return list(pool.map(ask, names))
 
 
-@pytest.mark.slow
 def test_concurrent_requests_for_different_nodes_are_kept(server: ApiServer, kube: Kube) -> None:
     names = [f"worker-{number}" for number in range(CROWD)]
     assert at_once(server, names) == [True] * CROWD

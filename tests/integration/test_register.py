@@ -208,7 +208,6 @@ def test_every_page_is_read(kube: Kube, many: list[str]) -> None:
     assert {node["metadata"]["name"] for node in kube.nodes()} >= set(many)
 
 
-@pytest.mark.slow
 def test_list_of_compacted_revision_restarts(kube: Kube, member: Host, many: list[str]) -> None:
     """Simulate a page request so late that etcd no longer has the revision of the list."""
     continue_tokens: list[str] = []

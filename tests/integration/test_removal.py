@@ -110,7 +110,6 @@ def test_member_removed_and_wiped_joins_again_immediately(trio: list[Host]) -> N
     assert voters(leader) == [host.name for host in sorted(trio[:3], key=lambda host: host.name)]
 
 
-@pytest.mark.slow
 def test_two_members_leave_in_one_run_with_the_leader_last(
     trio: list[Host], tmp_path: Path, patches: ExitStack
 ) -> None:

@@ -50,7 +50,6 @@ def master(
     return master
 
 
-@pytest.mark.slow
 def test_status_shows_interrupted_run_requests_and_past_runs(master: Master) -> None:
     _, status = master.run("metalk8s_expand.status", "certificates=False")
     assert "expand cp-1" in json.dumps(status["now"]), status

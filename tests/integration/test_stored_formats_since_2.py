@@ -75,7 +75,6 @@ def master(salt_factories, server, stored, tmp_path_factory):
     return master
 
 
-@pytest.mark.slow
 def test_status_shows_the_interrupted_run_the_request_and_past_runs(master, stored):
     status = master.commands.status(certificates=False)
 

@@ -26,7 +26,6 @@ def test_plan_is_found_by_digest_prefix(opts: dict[str, Any]) -> None:
     assert cache.load_plan(opts, "../plan-abc1") is None
 
 
-@pytest.mark.slow
 def test_the_newest_plans_are_kept(opts: dict[str, Any]) -> None:
     for number in range(cache.MAX_STORED_PLANS + 3):
         os.utime(cache.save_plan(opts, {"digest": f"d{number:03}"}), (number, number))
