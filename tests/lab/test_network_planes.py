@@ -53,7 +53,7 @@ def test_preflight_finds_a_bgp_port_that_is_blocked_in_either_direction():
         assert list_errors("cp-2,infra-1") == {("cp-2", "bgp"), ("infra-1", "bgp")}
 
 
-# The run waits a minute for the route. The slow tests build this snapshot anyway.
+# The run waits a minute for the route.
 @pytest.mark.full
 @keeps(built_by_hand)
 def test_health_names_the_peer_whose_route_is_withheld():

@@ -290,7 +290,7 @@ def _list_ready_api_servers(
 
 
 def prefetch_states(cluster: ClusterContext, of_workers: bool) -> None:
-    """Let the masters' minions, or all, answer now what a plan will ask them later."""
+    """Start the ping and the proxy read of a plan early, on the masters or on all nodes."""
     names = health.list_ready_names(
         obj
         for obj in _list_metalk8s_nodes(cluster).values()

@@ -112,7 +112,7 @@ class RebootPlan(BasePlan):
 
     @cached_property
     def etcd_nodes(self) -> list[NodeObject]:
-        """They only say where etcd is, so one list serves all nodes. etcd names its members."""
+        """The Nodes through which to reach etcd. Each check still asks etcd for its members."""
         return [node for node in self.all_nodes.values() if roles.has_role(node, roles.ETCD)]
 
     @property

@@ -43,7 +43,7 @@ class FileServer:
         """Parse a YAML or JSON file of a saltenv, or return None if the file is missing."""
         import yaml
 
-        # YAML's parser also reads JSON, but a hundred times slower.
+        # YAML's parser also reads JSON, but far more slowly.
         parse = json.loads if path.endswith(".json") else yaml.safe_load
         with _translate_errors():
             local_path = self._server.find_file(path, saltenv).get("path")

@@ -215,7 +215,7 @@ def check_ca_minion(
 
 
 def add_silent_minions(cluster: ClusterContext, snapshot: ClusterSnapshot, plan: Plan) -> Plan:
-    """Ping the other minions once, if the run sends jobs to all of them."""
+    """Record which minions outside the plan are down, if the run sends jobs to all of them."""
     if not _reaches_all_minions(plan):
         return plan
     minions = cluster.minions()
@@ -230,7 +230,7 @@ def add_silent_minions(cluster: ClusterContext, snapshot: ClusterSnapshot, plan:
 
 
 def _reaches_all_minions(plan: Plan) -> bool:
-    """A master changes all API proxies, and an unadjusted deployment updates the whole mine."""
+    """Return whether the run updates every API proxy for a master, or every entry in the mine."""
     deploying = plan.only(plan.deploying).nodes
     return any(each.node.is_master or _waits_for_all_minions(each) for each in deploying)
 

@@ -137,10 +137,11 @@ def _describe_unfinished_roles(
 def _find_outdated_proxies(
     cluster: ClusterContext, snapshot: ClusterSnapshot, plan: Plan
 ) -> set[str]:
-    """Adding a worker must not cost a job on every node, so such a plan reads a sample first.
+    """Return the nodes whose API proxy needs an update.
 
-    A master that was added by hand also leaves the other masters' proxies outdated, and a run
-    labels each proxy that it fails to update.
+    Adding a worker must not cost a job on every node, so such a plan first reads only the proxies
+    of the masters and of labeled nodes. That finds both causes: a master that was added by hand
+    leaves the other masters' proxies outdated, and a run labels each one that it fails to update.
     """
     responding = snapshot.nodes.keys() - {*plan.silent_minions, *plan.reconnecting}
     if plan.deploying and not any(each.node.is_master for each in plan.nodes):
