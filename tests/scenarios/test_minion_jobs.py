@@ -4,6 +4,7 @@ from collections import Counter
 
 import pytest
 
+from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from metalk8s_expand.platform.salt.minions import MAX_PING_ATTEMPTS
 from tests.simulation.cluster import METALK8S, STANDALONE, Cluster
 from tests.simulation.machines import MINION
@@ -67,6 +68,20 @@ def test_a_new_worker_reveals_the_proxies_that_lack_a_master_added_by_hand(tmp_p
     count_jobs(cluster, "w-2")
 
     assert sorted(cluster.nodes_with("proxy reloaded")) == ["boot", "w-1"]
+
+
+@pytest.mark.parametrize("labels", [{}, {STALE_PROXY_LABEL: "true"}])
+def test_a_dead_minion_is_asked_once_while_other_proxies_are_updated(tmp_path, labels):
+    cluster = Cluster(tmp_path)
+    cluster.add("cp-1", "w-1", "w-2")
+    cluster.machine("boot").proxy.remove(cluster.addresses["cp-1"])
+    cluster.node("w-2")["metadata"]["labels"] |= labels
+    cluster.stop("w-2", MINION)
+
+    jobs = count_jobs(cluster, "w-3")
+
+    assert cluster.nodes_with("proxy reloaded") == ["boot"]
+    assert sum(count for (name, _), count in jobs.items() if name == "w-2") == 1
 
 
 def test_entries_that_deployments_read_are_updated_once(tmp_path):

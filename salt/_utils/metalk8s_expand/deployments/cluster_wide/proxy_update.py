@@ -46,7 +46,7 @@ def find_restarts(
     names: Collection[str],
     new_versions: Mapping[str, str],
     removed: str = "",
-    silent: Container[str] = (),
+    silent: Collection[str] = (),
 ) -> dict[str, str]:
     """Return those of these nodes whose proxy an update would restart, with the reasons.
 

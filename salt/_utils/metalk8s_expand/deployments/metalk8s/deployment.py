@@ -162,7 +162,7 @@ class MetalK8sInstaller(Installer):
         members: Sequence[Member],
     ) -> AdjustmentPlan:
         # Rendering takes seconds, in which the minions can answer what the plan will ask next.
-        proxies.prefetch_states(cluster, of_workers=any(node.is_master for node in nodes))
+        proxies.prefetch_jobs(cluster, of_workers=any(node.is_master for node in nodes))
         return inspection.plan_adjustments(cluster, settings, nodes, members)
 
     def predict_side_effects(

@@ -171,14 +171,12 @@ def inspect(
     only: Container[str] | None = None,
     stopping: str | None = None,
     new_masters: Collection[str] = (),
-    silent: Container[str] = (),
 ) -> Proxies:
     """Read the proxies' configurations, and compare them with the API servers.
 
     ``failed`` names the nodes whose deployment has failed. A proxy may list an API server that is
-    on such a node or is not ready, but does not need to. ``only`` limits the proxies to read, and
-    ``silent`` excludes some. The ``stopping`` node counts as removed, and the API servers of
-    ``new_masters`` as ready.
+    on such a node or is not ready, but does not need to. ``only`` limits the proxies to read.
+    The ``stopping`` node counts as removed, and the API servers of ``new_masters`` as ready.
 
     Raises UnreachableError if the Salt master or the API is unavailable.
     """
@@ -191,7 +189,7 @@ def inspect(
     # MetalK8s still lists the API server of a terminating Node, but its own proxy is left alone.
     nodes = {name: obj for name, obj in all_nodes.items() if is_maintained(obj)}
     ready = health.list_ready_names(nodes.values())
-    selected = [name for name in ready if (only is None or name in only) and name not in silent]
+    selected = [name for name in ready if only is None or name in only]
     # Right after a deployment, a minion may be too busy to respond within Salt's usual timeout.
     responses = read_states(cluster.minions(), selected, waits_if_silent=bool(new_masters))
     return Proxies(
@@ -200,7 +198,7 @@ def inspect(
         {name: state for name, state in responses.items() if state.servers},
         _list_ready_api_servers(cluster, all_nodes, failed, new_masters),
         existing_servers,
-        is_salt_down=not responses,
+        is_salt_down=bool(selected) and not responses,
         masters=[
             name
             for name, obj in all_nodes.items()
@@ -214,14 +212,14 @@ def find_obstacles(
     names: Collection[str],
     new_versions: Mapping[str, str],
     removed: str = "",
-    silent: Container[str] = (),
+    silent: Collection[str] = (),
 ) -> dict[str, str]:
     """Return why a reload cannot work, for those of these nodes to which that applies.
 
     ``new_versions`` has the version of each node that is about to be deployed. The node
     ``removed`` leaves before that. The ``silent`` minions are not asked.
     """
-    proxies = inspect(cluster, only=set(names), stopping=removed, silent=silent)
+    proxies = inspect(cluster, only=set(names).difference(silent), stopping=removed)
     obstacles = {}
     for name in proxies.nodes.keys() & set(names):
         if obstacle := find_node_obstacle(cluster, proxies.nodes[name]):
@@ -289,7 +287,7 @@ def _list_ready_api_servers(
     return _list_api_servers(usable)
 
 
-def prefetch_states(cluster: ClusterContext, of_workers: bool) -> None:
+def prefetch_jobs(cluster: ClusterContext, of_workers: bool) -> None:
     """Start the ping and the proxy read of a plan early, on the masters or on all nodes."""
     names = health.list_ready_names(
         obj

@@ -143,15 +143,16 @@ def _find_outdated_proxies(
     of the masters and of labeled nodes. That finds both causes: a master that was added by hand
     leaves the other masters' proxies outdated, and a run labels each one that it fails to update.
     """
-    responding = snapshot.nodes.keys() - {*plan.silent_minions, *plan.reconnecting}
-    if plan.deploying and not any(each.node.is_master for each in plan.nodes):
-        sample = {get_name(node_obj) for node_obj in snapshot.control_plane}
-        sample.update(
-            n for n, obj in snapshot.nodes.items() if STALE_PROXY_LABEL in get_labels(obj)
-        )
-        if not proxy_update.find_pending(cluster, sample & responding):
-            return set()
-    return set(proxy_update.find_pending(cluster, responding))
+    names = snapshot.nodes.keys() - plan.unreachable
+    if not plan.deploying or any(each.node.is_master for each in plan.nodes):
+        return set(proxy_update.find_pending(cluster, names))
+    masters = names.intersection(map(get_name, snapshot.control_plane))
+    labeled = {name for name in names if STALE_PROXY_LABEL in get_labels(snapshot.nodes[name])}
+    outdated = set(proxy_update.find_pending(cluster, masters | labeled))
+    if outdated:
+        # Without the masters, a few dead minions would look like a failure of Salt itself.
+        outdated.update(proxy_update.find_pending(cluster, masters | (names - labeled)))
+    return outdated
 
 
 def _find_affected_proxies(snapshot: ClusterSnapshot, plan: Plan) -> set[str]:
@@ -194,9 +195,10 @@ def _find_proxy_restarts(
     """Return why some of these proxies cannot be reloaded. The run restarts no others."""
     deploying = plan.deploying
     versions = {each.name: each.node.version for each in plan.nodes if each.name in deploying}
-    silent = {*plan.silent_minions, *plan.reconnecting}
     try:
-        return proxy_update.find_restarts(cluster, proxies, versions, snapshot.removed, silent)
+        return proxy_update.find_restarts(
+            cluster, proxies, versions, snapshot.removed, plan.unreachable
+        )
     except UnreachableError:
         # The plan already warns that the proxies cannot be read.
         return {}

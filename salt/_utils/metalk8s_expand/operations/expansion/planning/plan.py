@@ -463,6 +463,11 @@ class Plan(BasePlan):
         return {each.name for each in self.nodes if each.has_step(StepName.RECONNECT)}
 
     @property
+    def unreachable(self) -> set[str]:
+        """The minions that the planning has already waited for in vain."""
+        return self.reconnecting.union(self.silent_minions)
+
+    @property
     def deploying(self) -> set[str]:
         """The names of the nodes that the run deploys."""
         return {plan.name for plan in self.nodes if plan.has_step(StepName.DEPLOY)}
