@@ -17,14 +17,14 @@ def measure_round() -> Iterator[Sample]:
     lab.restore()
     lab.time_expansion(BYSTANDER)
 
-    before = minion_logs.count_jobs([BYSTANDER])
+    before = minion_logs.count_jobs(BYSTANDER)
     # While a route is missing, the Pod test asks a few other nodes, however many there are.
     lab.time_runner("metalk8s_expand.expand", ADDED, "probe=False")
-    between = minion_logs.count_jobs([BYSTANDER])
+    between = minion_logs.count_jobs(BYSTANDER)
     yield Sample(limits.BYSTANDER_JOBS, between - before)
-    yield Sample("jobs on the new worker", minion_logs.count_jobs([ADDED]))
+    yield Sample("jobs on the new worker", minion_logs.count_jobs(ADDED))
 
     lab.time_deployment_by_hand([ADDED_BY_HAND])
-    after = minion_logs.count_jobs([BYSTANDER])
+    after = minion_logs.count_jobs(BYSTANDER)
     yield Sample("jobs on each other worker, by hand", after - between)
-    yield Sample("jobs on the new worker, by hand", minion_logs.count_jobs([ADDED_BY_HAND]))
+    yield Sample("jobs on the new worker, by hand", minion_logs.count_jobs(ADDED_BY_HAND))

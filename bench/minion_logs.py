@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
 from datetime import datetime
 
 from tests.lab.hosts import on
@@ -19,8 +18,8 @@ def read(host: str) -> str:
     return on(host, "cat", LOG_FILE).stdout
 
 
-def count_jobs(hosts: Iterable[str]) -> int:
-    return sum(len(_JOB.findall(read(host))) for host in hosts)
+def count_jobs(host: str) -> int:
+    return len(_JOB.findall(read(host)))
 
 
 def find_stalls(log: str) -> list[str]:

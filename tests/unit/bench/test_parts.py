@@ -10,7 +10,7 @@ from itertools import cycle
 import mock
 import pytest
 
-from bench import fleet, lab, limits, plan, write_etcd
+from bench import fleet, lab, limits, minion_logs, plan, write_etcd
 from bench.nodes import build_pillar, build_status_report
 from bench.simulated_nodes import ExpansionCost, SimulatedNodes
 from metalk8s_expand.cluster.config import settings
@@ -88,6 +88,23 @@ def test_run_counts_only_if_its_nodes_have_joined(
 def test_longest_gap_between_etcd_writes(writes: list[float], gap: float, gap_at: float) -> None:
     summary = write_etcd.summarize(100, writes, 110)
     assert summary == {"writes": len(writes), "gap": gap, "gap_at": gap_at}
+
+
+def test_only_a_long_silence_within_a_job_is_a_stall() -> None:
+    records = [
+        ("10:00:00", 1, "Minion is ready to receive requests!"),
+        ("10:02:00", 1, "User root Executing command state.sls with jid 1"),
+        ("10:02:00", 2, "Starting a new job 1 with PID 2"),
+        ("10:02:58", 2, "Running state [slow]"),
+        ("10:03:58", 2, "Returning information for job: 1"),
+        ("10:09:00", 2, "Starting a new job 2 with PID 2"),
+    ]
+    log = "".join(
+        f"2027-01-08 {time},000 [salt.minion :1][INFO    ][{process}] {message}\n"
+        for time, process, message in records
+    )
+
+    assert minion_logs.find_stalls(log) == ["2027-01-08 10:02:58 Running state [slow]"]
 
 
 def test_fleet_divides_the_costs_of_the_large_cluster_by_their_baselines() -> None:
