@@ -95,7 +95,7 @@ class Proxies:
     ready_servers: frozenset[str] = frozenset()
     # These include masters that are not deployed yet, which MetalK8s's own state may list.
     existing_servers: frozenset[str] = frozenset()
-    # Whether no minion responded, which points to the Salt master and not to single nodes.
+    # Whether minions were asked and none responded, which points to the Salt master.
     is_salt_down: bool = False
     # The names of the deployed masters.
     masters: Sequence[str] = ()

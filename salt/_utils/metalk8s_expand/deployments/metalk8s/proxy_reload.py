@@ -56,7 +56,11 @@ def update_planned(operation: Operation, scope: ProxyScope) -> None:
     """Update those of the planned proxies that need it, and record the outcome."""
     cluster = operation.run.cluster
     proxies = metalk8s_proxies.inspect(
-        cluster, scope.failed, scope.planned - scope.silent, scope.stopping, scope.new_masters
+        cluster,
+        scope.failed,
+        only=scope.planned - scope.silent,
+        stopping=scope.stopping,
+        new_masters=scope.new_masters,
     )
     planned = proxies.nodes.keys() & scope.planned
     pending = [name for name in proxies.pending if name in planned]

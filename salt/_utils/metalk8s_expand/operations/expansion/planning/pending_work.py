@@ -143,15 +143,15 @@ def _find_outdated_proxies(
     of the masters and of labeled nodes. That finds both causes: a master that was added by hand
     leaves the other masters' proxies outdated, and a run labels each one that it fails to update.
     """
-    names = snapshot.nodes.keys() - plan.unreachable
+    reachable = snapshot.nodes.keys() - plan.unreachable_minions
     if not plan.deploying or any(each.node.is_master for each in plan.nodes):
-        return set(proxy_update.find_pending(cluster, names))
-    masters = names.intersection(map(get_name, snapshot.control_plane))
-    labeled = {name for name in names if STALE_PROXY_LABEL in get_labels(snapshot.nodes[name])}
-    outdated = set(proxy_update.find_pending(cluster, masters | labeled))
+        return set(proxy_update.find_pending(cluster, reachable))
+    control_plane = reachable.intersection(map(get_name, snapshot.control_plane))
+    labeled = {name for name in reachable if STALE_PROXY_LABEL in get_labels(snapshot.nodes[name])}
+    outdated = set(proxy_update.find_pending(cluster, control_plane | labeled))
     if outdated:
-        # Without the masters, a few dead minions would look like a failure of Salt itself.
-        outdated.update(proxy_update.find_pending(cluster, masters | (names - labeled)))
+        # Without the control plane, a few dead minions would look like a failure of Salt itself.
+        outdated.update(proxy_update.find_pending(cluster, control_plane | (reachable - labeled)))
     return outdated
 
 
@@ -197,7 +197,7 @@ def _find_proxy_restarts(
     versions = {each.name: each.node.version for each in plan.nodes if each.name in deploying}
     try:
         return proxy_update.find_restarts(
-            cluster, proxies, versions, snapshot.removed, plan.unreachable
+            cluster, proxies, versions, snapshot.removed, plan.unreachable_minions
         )
     except UnreachableError:
         # The plan already warns that the proxies cannot be read.

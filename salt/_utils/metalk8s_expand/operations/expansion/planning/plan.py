@@ -463,8 +463,8 @@ class Plan(BasePlan):
         return {each.name for each in self.nodes if each.has_step(StepName.RECONNECT)}
 
     @property
-    def unreachable(self) -> set[str]:
-        """The minions that the planning has already waited for in vain."""
+    def unreachable_minions(self) -> set[str]:
+        """The minions that did not respond during planning, and need not be asked again."""
         return self.reconnecting.union(self.silent_minions)
 
     @property
