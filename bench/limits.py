@@ -34,7 +34,7 @@ BYSTANDER_JOBS = Guard(
     "jobs on each other worker while one is added", 0, 0, judges_worst_round=True
 )
 
-WINDOW = Guard("expand of six prepared nodes / deploy_node by hand", 0.214, 0.026)
+WINDOW = Guard("expand of six prepared nodes / deploy_node by hand", 0.214, 0.016)
 # A job beside a state can stall a Salt 3006.27 minion for 60 s:
 # https://github.com/saltstack/salt/issues/70127
 STALLS = Guard("stalls of the minions while six nodes join", 0, 0, judges_worst_round=True)
