@@ -1,4 +1,4 @@
-"""The library marks each command that it suggests.
+"""The library marks each command that it suggests, and does not redact it as a secret.
 
 This finds a command that was written as prose. ``tests/mypy_messages.py`` finds one that was marked
 and then formatted into a plain string.
@@ -12,6 +12,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from metalk8s_expand.platform.remote.redact_logs import redact
 from tests.extension import ROOT
 
 pytestmark = pytest.mark.heavy
@@ -70,3 +71,27 @@ def test_library_marks_its_commands() -> None:
 )
 def test_check_tells_marked_from_unmarked(source: str, count: int) -> None:
     assert len(list(find_unmarked_commands(ast.parse(source)))) == count
+
+
+def render(node: ast.AST) -> str:
+    """Return the text that an expression builds, with a word for each run-time value."""
+    match node:
+        case ast.Constant(value=str(text)):
+            return text
+        case (
+            ast.JoinedStr(values=parts) | ast.Call(func=ast.Name(id="Hint" | "Command"), args=parts)
+        ):
+            return "".join(map(render, parts))
+    return "value"
+
+
+def test_no_message_looks_like_a_secret() -> None:
+    """After words such as "without a password: ", the operator would not see the command."""
+    damaged = [
+        f"{path.relative_to(LIBRARY)}:{node.lineno}: {redact(text)}"
+        for path in sorted(LIBRARY.rglob("*.py"))
+        if path.name != "redact_logs.py"
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.JoinedStr | ast.Call) and redact(text := render(node)) != text
+    ]
+    assert not damaged, "reword:\n" + "\n".join(damaged)

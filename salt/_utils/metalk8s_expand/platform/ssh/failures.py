@@ -22,7 +22,7 @@ READ_ONLY_DIRECTORY = "/etc/metalk8s/"
 _SUDOERS_FILE = "/etc/sudoers.d/zz-metalk8s-expand"
 _APPEND_TO_SUDOERS = f">> {_SUDOERS_FILE} && chmod 440 {_SUDOERS_FILE}"
 _ALLOW_SUDO = Hint(
-    "as root on the host, let {user} run every command with sudo and without a password: ",
+    "as root on the host, give {user} passwordless sudo for every command: ",
     Command(f"echo {{user}} 'ALL=(ALL) NOPASSWD:ALL' {_APPEND_TO_SUDOERS}"),
 )
 _SILENCE_SHELL = (
