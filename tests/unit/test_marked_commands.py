@@ -1,7 +1,7 @@
 """The library marks each command that it suggests, and does not redact it as a secret.
 
-This finds a command that was written as prose. ``tests/mypy_messages.py`` finds one that was marked
-and then formatted into a plain string.
+These tests find a command that was written as prose. ``tests/mypy_messages.py`` finds one that was
+marked and then formatted into a plain string.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ def render(node: ast.AST) -> str:
 
 
 def test_no_message_looks_like_a_secret() -> None:
-    """After words such as "without a password: ", the operator would not see the command."""
+    """Hints are redacted too, so a command that follows "password: " would be left out."""
     damaged = [
         f"{path.relative_to(LIBRARY)}:{node.lineno}: {redact(text)}"
         for path in sorted(LIBRARY.rglob("*.py"))
