@@ -30,6 +30,7 @@ from metalk8s_expand.deployments.resolver import resolve_deployment
 from metalk8s_expand.operations.pod_test import pods
 from metalk8s_expand.operations.pod_test.pods import PodPair, Stage
 from metalk8s_expand.operations.pod_test.routes import (
+    MAX_CACHE_AGE_S,
     UNKNOWN_ROUTES,
     RouteCheck,
     RouteStatus,
@@ -142,6 +143,7 @@ class PodTest:
         self._failed_controls = 0
         # How far the latest failed control got.
         self._control_stage = Stage.UNKNOWN
+        self._peers_listed_at = -math.inf
         self._suspect_peers: set[str] = set()
         # The suspects on which no test Pod starts.
         self._stuck_peers: set[str] = set()
@@ -282,6 +284,7 @@ class PodTest:
 
     @cached_property
     def _peers(self) -> Peers:
+        self._peers_listed_at = self._clock.monotonic()
         return Peers(self._kube.nodes(), self._suspect_peers)
 
     def start_new_round(self) -> None:
@@ -290,6 +293,10 @@ class PodTest:
         vars(self).pop("_peers", None)
 
     def _choose_peers(self, name: str) -> tuple[list[str], list[str]]:
+        # No node can pass without a peer, so an empty list would never grow.
+        now = self._clock.monotonic()
+        if self._peers.is_empty and now - self._peers_listed_at >= MAX_CACHE_AGE_S:
+            del self._peers
         if self._peers.has_subnets:
             # The Nodes may have been listed before Calico started on this one.
             self._peers.subnets[name] = get_calico_subnet(self._kube.node(name) or {})
@@ -618,6 +625,10 @@ class Peers:
         for node_obj in filter(_can_be_peer, nodes):
             self.subnets[get_name(node_obj)] = get_calico_subnet(node_obj)
             self.add(get_name(node_obj))
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._names
 
     @property
     def has_subnets(self) -> bool:

@@ -155,6 +155,20 @@ def test_node_without_a_peer_is_untested(cluster: Cluster) -> None:
     check_inconclusive(cluster, "probe-no-client-node")
 
 
+def test_peer_that_recovers_during_the_run_keeps_a_broken_node_out_of_service(
+    cluster: Cluster, faults: dict[str, str]
+) -> None:
+    cluster.declare("w-2")
+    faults["w-2"] = "sandbox"
+    cluster.node("boot")["spec"] = {"unschedulable": True}
+    cluster.when(lambda: cluster.deployments_of("w-2"), cluster.node("boot")["spec"].clear)
+
+    report = cluster.expand(max_parallel=1)
+
+    assert list_failures(report) == {"w-2": "probe-failed"}
+    assert "uncordon" not in [step["name"] for step in read_deployment(report, "w-2")["steps"]]
+
+
 def test_second_peer_replaces_a_broken_one(cluster: Cluster, faults: dict[str, str]) -> None:
     cluster.add("w-1")
     cluster.declare("w-2")
