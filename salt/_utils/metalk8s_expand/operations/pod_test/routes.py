@@ -36,7 +36,7 @@ MAX_MISSED_READS_IF_JOINING = 4
 POLL_INTERVAL_S = 3.0
 # How long routes may take to appear once the network Pod is Ready.
 ROUTE_TIMEOUT_S = 60.0
-# For this long, all nodes with missing routes share one list of Nodes and the controls' tables.
+# How long the tests of all nodes share a list of Nodes or a routing table that may be outdated.
 MAX_CACHE_AGE_S = 15.0
 # Besides the tested node and any one peer, this leaves at least two.
 MAX_CONTROLS = 4

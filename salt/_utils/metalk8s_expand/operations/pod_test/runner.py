@@ -293,7 +293,8 @@ class PodTest:
         vars(self).pop("_peers", None)
 
     def _choose_peers(self, name: str) -> tuple[list[str], list[str]]:
-        # No node can pass without a peer, so an empty list would never grow.
+        # The cached list only gains nodes that pass the test, which needs a peer. So if it is
+        # empty, list the Nodes again, but not for every node of a large batch.
         now = self._clock.monotonic()
         if self._peers.is_empty and now - self._peers_listed_at >= MAX_CACHE_AGE_S:
             del self._peers
