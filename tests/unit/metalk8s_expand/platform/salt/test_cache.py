@@ -27,10 +27,14 @@ def test_plan_is_found_by_digest_prefix(opts: dict[str, Any]) -> None:
 
 
 def test_the_newest_plans_are_kept(opts: dict[str, Any]) -> None:
+    directory = cache.ensure_directory(opts)
+    # Saving each of them would list the directory a thousand times.
     for number in range(cache.MAX_STORED_PLANS + 3):
-        os.utime(cache.save_plan(opts, {"digest": f"d{number:03}"}), (number, number))
+        path = directory / f"plan-d{number:03}.json"
+        path.write_text("{}")
+        os.utime(path, (number, number))
     cache.save_plan(opts, {"digest": "last"})
-    kept = sorted(path.stem for path in cache.ensure_directory(opts).glob("plan-*.json"))
+    kept = sorted(path.stem for path in directory.glob("plan-*.json"))
     assert len(kept) == cache.MAX_STORED_PLANS
     assert ("plan-last" in kept, "plan-d000" in kept) == (True, False)
 
