@@ -40,6 +40,8 @@ UNIT_TESTS := --ignore=tests/process/release tests/process tests/scenarios tests
 # These plugins do work for every test, and no unit or process test uses them.
 UNUSED_PLUGINS := skip-markers salt-factories salt-factories-loader-mock salt-factories-markers
 QUICK := --hypothesis-profile=quick $(UNUSED_PLUGINS:%=-p no:%)
+# Each simulated cluster writes and deletes dozens of small files, which is slow on a disk.
+IN_MEMORY := TMPDIR=/dev/shm
 COVERAGE := --cov=metalk8s_expand --cov-branch --cov-report=
 # With this seed, the bootstrap node (Salt master, runner and only etcd member) loses power during a deployment.
 CHAOS_SEED := 70
@@ -132,18 +134,18 @@ compile-tests: $(VENV)/.done
 	-$(PYTEST) --collect-only $(UNIT_TESTS) >/dev/null
 
 unit: $(VENV)/.done
-	$(RUN_BY_TEST) -m "$(IN_TEST)" $(QUICK) $(UNIT_TESTS)
+	$(IN_MEMORY) $(RUN_BY_TEST) -m "$(IN_TEST)" $(QUICK) $(UNIT_TESTS)
 
 # This also runs the slow unit tests, and all examples of the property tests.
 # Property tests and those marked no_cover do not count towards the coverage.
 coverage: $(VENV)/.done
-	$(RUN_BY_TEST) -m "not full" --ignore=$(SEARCHES) $(COVERAGE) $(UNIT_TESTS)
+	$(IN_MEMORY) $(RUN_BY_TEST) -m "not full" --ignore=$(SEARCHES) $(COVERAGE) $(UNIT_TESTS)
 	$(BIN)/coverage report --format=total --fail-under=90 --include='salt/*'
 	$(BIN)/coverage report --format=total --fail-under=98 --include="$$($(BIN)/python -m tests.rule_modules)"
 
 sweep: TEST_S := 1800
 sweep: $(VENV)/.done
-	$(call parallel,2) --dist worksteal -m "$(IN_TEST_SLOW)" $(QUICK) $(SEARCHES)
+	$(IN_MEMORY) $(call parallel,2) --dist worksteal -m "$(IN_TEST_SLOW)" $(QUICK) $(SEARCHES)
 
 simulate: $(VENV)/.done ## Run random lives of a simulated cluster for 5 minutes, or MINUTES=N, from SEED=N
 	@PYTHONPATH=salt/_utils $(BIN)/python -m tests.simulation $(MINUTES:%=--minutes=%) $(SEED:%=--seed=%)
