@@ -28,7 +28,7 @@ def test_plan_is_found_by_digest_prefix(opts: dict[str, Any]) -> None:
 
 def test_the_newest_plans_are_kept(opts: dict[str, Any]) -> None:
     directory = cache.ensure_directory(opts)
-    # Saving each of them would list the directory a thousand times.
+    # save_plan lists the directory on every call, so it is too slow to create the old plans.
     for number in range(cache.MAX_STORED_PLANS + 3):
         path = directory / f"plan-d{number:03}.json"
         path.write_text("{}")
