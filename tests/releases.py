@@ -23,6 +23,7 @@ COMMITS = {
     "0.4.0": "604795ca",
     "0.5.0": "6518b02c",
     "0.6.0": "ce64a157",
+    "0.7.0": "c85bafb2",
 }
 VERSIONS = tuple(COMMITS)
 FIRST, *_, LATEST = VERSIONS
