@@ -50,11 +50,12 @@ MEANINGS = {
         "The host could not download an archive from the standalone deployment's artifact store."
     ),
     "artifact-unpack-failed": "The host could not unpack an archive of the standalone deployment.",
-    "boot-timeout": "The host's minion did not respond with a new boot ID in time.",
+    "boot-timeout": "The host has not shut down, or has not come back, within `deploy_timeout`.",
     "bootstrap-backup": (
         "Take a backup: new masters have no copy of the last one, or it may declare a removed node."
     ),
     "bootstrap-node": "The bootstrap node runs the command, so it has to be rebooted by hand.",
+    "bootstrap-node-spare": "etcd, the API and the Pod network work without the bootstrap node.",
     "bootstrap-node-missing": (
         "No Node has the bootstrap role, so the standalone deployment has no CA."
     ),
@@ -128,7 +129,7 @@ MEANINGS = {
     ),
     "disk-pressure": "A file system of the host is too full for the kubelet's eviction thresholds.",
     "disruption-budget": (
-        "A disruption budget does not allow the Pods that stay on a node to go down."
+        "A disruption budget can never spare all the Pods that can only run on a node."
     ),
     "dns-loopback-only": "The host has only name servers on loopback, which Pods cannot reach.",
     "dns-server-unreachable": "One or more of the host's name servers do not respond.",
@@ -196,7 +197,7 @@ MEANINGS = {
     ),
     "general": "The message has no more specific code.",
     "host-data-kept": "The removal leaves this data on the host.",
-    "host-down": "The host stopped responding to both Salt and SSH during a step.",
+    "host-down": "The host has stopped responding during a step, or has not come back.",
     "host-inspection-failed": "The script that gathers the host's facts printed none.",
     "host-is-missing": (
         "The removal is refused because nothing responds at the node's address, or a machine that"
@@ -358,7 +359,7 @@ MEANINGS = {
     "no-terminal": "`confirm=True` has no terminal to ask on.",
     "node-already-declared": "The arguments describe a node that is already declared.",
     "node-already-deployed": "A request was dropped, because an event only adds a new node.",
-    "node-already-rebooted": "An earlier, unfinished run has already rebooted the node.",
+    "node-already-rebooted": "An earlier run has finished the node, or has told it to shut down.",
     "node-busy": "A job of an interrupted run is still running on the node.",
     "node-change-blocked": (
         "The Node was not updated because the declared change is not allowed in place."
@@ -385,12 +386,14 @@ MEANINGS = {
         "The node is not fully deployed, or is being deleted, so it is not rebooted."
     ),
     "node-not-ready": "The Node is not Ready, or did not become Ready in time.",
+    "node-not-rebooted": "With `if_needed=True`, dnf sees no need to reboot the host.",
     "node-not-registered": "The node has no Node object.",
     "node-partly-removed": (
         "A failed removal has left the node cordoned or partly removed, or its Node, etcd member or"
         " minion key was back at the end. The same command finishes it."
     ),
     "node-plan-changed": "This node's part of the plan has changed since the digest was created.",
+    "node-rebooted": "With `if_needed=True`, the host was rebooted. The message says why.",
     "node-rejected": (
         "The plan rejects the node, so it was left unchanged. The message has the reason."
     ),
@@ -518,7 +521,7 @@ MEANINGS = {
     "probe-failed": "The node failed the Pod test, or the test was inconclusive with `probe=True`.",
     "probe-inconclusive": "The Pod test could not tell whether the node works.",
     "probe-no-client-node": "The Pod test needs a second node that is Ready and schedulable.",
-    "probe-skipped": "The node is cordoned, so `probe=True` runs no Pod there.",
+    "probe-skipped": "The node is cordoned, or did not pass the Pod test before its reboot.",
     "proxy-restart-unrecovered": (
         "The node or its system Pods did not recover after its API proxy was restarted."
     ),
@@ -613,9 +616,8 @@ MEANINGS = {
     "service-not-ready": "The Service `salt-master` or `repositories` has no ready endpoint.",
     "services-disabled": "The kubelet or the minion would not start after a reboot.",
     "services-masked": "A service that the deployment starts is masked on the host.",
-    "sls-failed": (
-        "The state in `sls` has failed or has not returned, so the host was not rebooted."
-    ),
+    "shutdown-inhibited": "A program on the host blocks its shutdown.",
+    "sls-failed": ("The state in `sls` has failed, or has ended without a result or a reboot."),
     "sls-not-found": "The master's file server does not have the state in `sls`.",
     "sls-render-failed": "An orchestration's SLS does not render.",
     "snapshot": "The removal is refused because the etcd snapshot cannot be stored.",
@@ -662,7 +664,6 @@ MEANINGS = {
     "state-failed-on-other-nodes": (
         "A state of the node's deployment failed on other nodes, without failing the deployment."
     ),
-    "staying-pods-lost": "Pods that were to stay on a rebooted node were deleted, or have failed.",
     "stop-timeout": "The run did not stop within `wait_s`. It still stops after its current steps.",
     "stopped": "The run was stopped between two steps.",
     "stopped-before-start": "The run was stopped while it waited for the lock.",
@@ -697,6 +698,7 @@ MEANINGS = {
         "The node enters or leaves a VirtualIPPool, so addresses may move and their connections"
         " are cut."
     ),
+    "volume-not-mounted": "A local volume is not on the same file system as before the reboot.",
     "volumes-need-preparing": (
         "The node's Volumes have no storage on its new host until you prepare them again."
     ),

@@ -492,14 +492,17 @@ def reboot_node(
     drain_timeout_s=600,
     accept_loss=None,
     max_parallel=1,
+    if_needed=False,
+    window_s=None,
+    power_off=False,
 ):
     """
     Drain, patch and reboot nodes: the workers first, and then the control plane one at a time.
 
-    Returns the report. A dry run returns ``nodes`` with their ``steps`` and ``staying_pods``,
-    ``warnings``, ``accepted_losses``, ``refusal`` and the ``digest``. A Pod that cannot move
-    without a loss stays, and restarts with its host. The first failure ends the run, and leaves its
-    node cordoned. Repeating the command within a day finishes it, and reboots no node twice.
+    Returns the report, with ``patched_nodes`` and ``rebooted_nodes``. A dry run returns ``nodes``
+    with their ``steps`` and ``staying_pods``, ``warnings``, ``accepted_losses``, ``refusal`` and
+    the ``digest``. Every Pod is evicted, and a staying one returns after the uncordon. The first
+    failure ends the run. Repeating the command within a day finishes it, and reboots no node twice.
 
     nodes
         Names or globs of up to 500 Nodes, as a list or comma-separated. They need not be declared.
@@ -510,7 +513,7 @@ def reboot_node(
         A state to apply between the drain and the reboot, from the saltenv ``base`` or else from
         the node's own. The declaration's ``deploy_timeout`` limits it, and then the boot.
     dry_run
-        Show the order, the steps and the Pods that stay, without changing anything.
+        Show the order, the steps and the staying Pods, without changing anything.
     confirm
         Show the plan on standard error and ask for confirmation first, as ``expand`` does.
     plan
@@ -518,12 +521,21 @@ def reboot_node(
     wait_s
         Seconds to wait if another run holds the lock. With 0, the command exits with 9 at once.
     drain_timeout_s
-        Seconds for each of a node's waits for Pods: their eviction, the budgets of those that stay,
-        their restart, and the recovery of their workloads.
+        Seconds for each of a node's waits for Pods: their eviction, the node's verification, and
+        the recovery of their workloads.
     accept_loss
-        What may be lost, as for ``remove_node``. Only a Pod that never restarts can need it.
+        What may be lost, as for ``remove_node``. It also ends the wait for a Job.
     max_parallel
         How many workers are rebooted at once. The declaration's ``max_parallel`` does not apply.
+    if_needed
+        Reboot a host only if ``dnf needs-restarting -r`` says so after the state, or cannot tell.
+        Without ``sls``, the other nodes are not drained.
+    window_s
+        Start no node after this many seconds. If any are left, the command exits with 10, and the
+        report's ``command`` does only those.
+    power_off
+        Power each host off instead, and go on once you have started it. If that takes longer than
+        ``deploy_timeout``, repeat the command, on any day.
 
     CLI Example:
 

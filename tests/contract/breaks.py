@@ -8,7 +8,12 @@ from fnmatch import fnmatchcase
 # Each entry is a line that a failing contract test prints, or a glob of such lines. For example:
 # "error_codes drain-timeout", "plan redeploy_*" or "result remove_node .blocked_pods".
 # Each needs an upgrade step in the changelog. Empty the list when you record a release.
-BREAKS: list[str] = []
+BREAKS: list[str] = [
+    # A reboot evicts every Pod.
+    "steps budgets",
+    "error_codes staying-pods-lost",
+    "plan reboot_slow_worker_with_data",
+]
 
 
 def assert_deliberate(found: Iterable[str]) -> None:

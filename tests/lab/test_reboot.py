@@ -2,6 +2,7 @@
 
 import json
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
@@ -10,12 +11,15 @@ from tests.lab import disruption
 from tests.lab.book import open_guide
 from tests.lab.clusters import runs_on
 from tests.lab.drain_workloads import LABEL, api_object, budget, create, pod_template, workload
-from tests.lab.guides import follow, wait_for_master
+from tests.lab.guides import follow
 from tests.lab.hosts import (
     ETCDCTL,
+    PILLAR,
+    PYTHON,
     get,
     is_true,
     kubectl,
+    lab,
     on,
     restart_master,
     run_successfully,
@@ -31,8 +35,17 @@ pytestmark = [pytest.mark.full, runs_on(METALK8S_134)]
 
 MASTERS = ["cp-1", "cp-2"]
 WORKERS = ["worker-1", "worker-2"]
+NOTE_BOOT = "cat /proc/sys/kernel/random/boot_id >> /root/patched"
 STATES = {
-    "patch": "cat /proc/sys/kernel/random/boot_id >> /root/patched: cmd.run",
+    "patch": f"{NOTE_BOOT}; sleep 3: cmd.run",
+    "rebooting": f"{NOTE_BOOT}; systemctl reboot; sleep 60: cmd.run",
+    # dnf needs-restarting can be told which packages are important.
+    "update": """
+mkdir -p /etc/dnf/plugins/needs-restarting.d: cmd.run
+echo kubelet > /etc/dnf/plugins/needs-restarting.d/lab.conf: cmd.run
+dnf reinstall --assumeyes kubelet: cmd.run
+""",
+    "slow": "systemctl stop kubelet; sleep 75: cmd.run",
     "firewall": """
 /etc/systemd/system/firewalld.service:
   file.managed:
@@ -42,13 +55,29 @@ systemctl enable firewalld: cmd.run
     "broken": "echo no such package >&2; exit 1: cmd.run",
 }
 ON_WORKERS = {"node-role.kubernetes.io/node": ""}
+SCRATCH = [{"name": "scratch", "emptyDir": {}}]
 # The default is five minutes, which a lab host does not need.
 IMPATIENT = [
     {"key": f"node.kubernetes.io/{key}", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 0}
     for key in ("not-ready", "unreachable")
 ]  # fmt: skip
 WRITE = f"i=0; while :; do i=$((i+1)); {ETCDCTL} put /acked/$i x && echo $i >> /root/acked; sleep 0.2; done"
-WATCH = """kubectl get deployment web --watch --output=jsonpath='{.status.readyReplicas}{"\\n"}' > /root/ready"""
+CLIENT = """
+import sys, time, urllib.request
+while True:
+    try:
+        print(urllib.request.urlopen(f"http://{sys.argv[1]}/", timeout=5).status, flush=True)
+    except OSError as error:
+        print(time.ctime(), error, flush=True)
+    time.sleep(0.1)
+"""
+DROP_FORWARDED = """
+[Service]
+Type=oneshot
+ExecStart=/usr/sbin/nft 'add table inet lab; add chain inet lab drops { type filter hook forward priority 0; policy drop; }'
+[Install]
+WantedBy=multi-user.target
+"""
 
 
 def serve_states(*minions):
@@ -69,11 +98,31 @@ def build_database():
         "local": {"path": "/srv/database"},
         "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [term]}]}},
     }
-    database = workload("database", "StatefulSet", nodeSelector=ON_WORKERS)
+    script = "echo started >> /data/log; exec sleep 3600"
+    database = workload(
+        "database",
+        "StatefulSet",
+        command=("sh", "-c", script),
+        nodeSelector=ON_WORKERS,
+        tolerations=IMPATIENT,
+        terminationGracePeriodSeconds=4,
+    )
     spec = {**claim, "resources": {"requests": {"storage": "1Mi"}}}
     database["spec"]["volumeClaimTemplates"] = [{"metadata": {"name": "data"}, "spec": spec}]
-    with_container(database, volumeMounts=[{"name": "data", "mountPath": "/data"}])
+    hook = {"preStop": {"exec": {"command": ["sh", "-c", "sleep 1; echo flushed >> /data/log"]}}}
+    with_container(database, volumeMounts=[{"name": "data", "mountPath": "/data"}], lifecycle=hook)
     return api_object("v1", "PersistentVolume", "database", volume), database
+
+
+def build_web():
+    """The hook gives kube-proxy the time that it needs with ``kubectl drain``, too."""
+    command = ("sh", "-c", "echo ok > /tmp/index.html; exec httpd -f -p 8080 -h /tmp")
+    web = workload("web", command=command, nodeSelector=ON_WORKERS, terminationGracePeriodSeconds=5)
+    web["spec"]["replicas"] = 2
+    probe = {"httpGet": {"port": 8080}, "periodSeconds": 1, "timeoutSeconds": 5}
+    with_container(web, readinessProbe=probe, lifecycle={"preStop": {"sleep": {"seconds": 3}}})
+    spec = {"selector": {LABEL: "web"}, "ports": [{"port": 80, "targetPort": 8080}]}
+    return web, budget("web", "web", 1), api_object("v1", "Service", "web", spec)
 
 
 @snapshot(installed)
@@ -86,17 +135,13 @@ def busy(cluster):
     run_successfully("expand")
     undeclare("worker-2")
     serve_states("bootstrap", *MASTERS, *WORKERS)
-
-    web = workload("web", nodeSelector=ON_WORKERS)
-    web["spec"]["replicas"] = 2
-    volumes = [{"name": "data", "emptyDir": {}}]
-    scratch = pod_template("scratch", volumes=volumes, tolerations=IMPATIENT)["spec"]
-    scratch["containers"][0]["volumeMounts"] = [{"name": "data", "mountPath": "/data"}]
     on("worker-2", "mkdir", "/srv/database")
-    create(
-        web, budget("web", "web", 1), *build_database(), api_object("v1", "Pod", "scratch", scratch)
-    )
-    until("the Pods", lambda: sum(is_true(pod, "Ready") for pod in list_pods()) == 4)
+    create(*build_web(), *build_database())
+    wait_for_pods(3)
+
+
+def wait_for_pods(count):
+    until("the Pods", lambda: [is_true(pod, "Ready") for pod in list_pods()] == [True] * count)
 
 
 def list_pods():
@@ -111,9 +156,28 @@ def is_cordoned(name):
     return bool(get("node", name)["spec"].get("unschedulable"))
 
 
+def read_database_log():
+    return on("worker-2", "cat", "/srv/database/log").stdout.split()
+
+
+def list_codes(report):
+    """Return the codes of the first node's error, and of its problems."""
+    error = report["nodes"][0]["error"]
+    return {error["code"], *(each["code"] for each in error["problem_details"])}
+
+
+def is_up(host):
+    return not on(host, "true", check=False).returncode
+
+
+def read_step(name):
+    journal = get("configmap", "metalk8s-expand-run", "--namespace=kube-system")["data"]["run"]
+    return json.loads(journal)["nodes"].get(name, {}).get("step")
+
+
 @contextmanager
 def running_on_bootstrap(**scripts):
-    on("bootstrap", "rm", "--force", "/root/acked", "/root/ready")
+    on("bootstrap", "rm", "--force", "/root/acked")
     for name, script in scripts.items():
         start_unit(name, script.replace("$", "$$"))
     try:
@@ -122,40 +186,46 @@ def running_on_bootstrap(**scripts):
         on("bootstrap", "systemctl", "stop", *scripts, check=False)
 
 
+@contextmanager
+def losing_no_request():
+    address = get("service", "web")["spec"]["clusterIP"]
+    on("bootstrap", "tee", "/root/client.py", stdin=CLIENT)
+    with running_on_bootstrap(client=f"exec {PYTHON} /root/client.py {address} > /root/responses"):
+        yield
+    responses = on("bootstrap", "cat", "/root/responses").stdout.splitlines()
+    print(f"{len(responses)} requests to the Service")
+    assert len(responses) > 100
+    assert set(responses) == {"200"}
+
+
 @keeps(busy)
 def test_masters_and_workers_are_patched_and_rebooted_unnoticed():
     before = {host: read_boot_id(host) for host in (*MASTERS, *WORKERS)}
-    for pod in ("scratch", "database-0"):
-        kubectl("exec", pod, "--", "sh", "-c", "echo kept > /data/file")
+    log = read_database_log()
     plan = run_successfully("reboot_node", "cp-*,worker-*", "sls=patch", "dry_run=True")
     assert {node["node"]: node["staying_pods"] for node in plan["nodes"]} == {
-        "worker-1": ["default/scratch"],
         "worker-2": ["default/database-0"],
-        **{name: [] for name in MASTERS},
+        **{name: [] for name in ("worker-1", *MASTERS)},
     }
 
-    # The watch would end with an API server that it has reached through the proxy.
-    watch = WATCH.replace("kubectl", "kubectl --server=https://10.200.0.10:6443")
     with (
-        running_on_bootstrap(writer=WRITE, watch=watch),
+        running_on_bootstrap(writer=WRITE),
         disruption.observe(["bootstrap", "infra-1"], pause_s=0.02) as observed,
     ):
         approval = f"plan='{plan['digest']}'"
-        report = run_successfully("reboot_node", "cp-*,worker-*", "sls=patch", approval)
-        assert on("bootstrap", "systemctl", "is-active", "watch").stdout == "active\n"
+        with losing_no_request():
+            report = run_successfully("reboot_node", "cp-*,worker-*", "sls=patch", approval)
 
     print(json.dumps([[n["name"], {s["name"]: s["elapsed"] for s in n["steps"]}] for n in report["nodes"]]))  # fmt: skip
     print(observed)
-    assert [node["name"] for node in report["nodes"]][:2] == WORKERS
+    assert report["rebooted_nodes"][:2] == WORKERS
+    assert not report["notes"]
     for host, boot_id in before.items():
         assert (
             on(host, "tail", "--lines=1", "/root/patched").stdout == boot_id != read_boot_id(host)
         )
         assert not is_cordoned(host)
-    for pod in ("scratch", "database-0"):
-        assert kubectl("exec", pod, "--", "cat", "/data/file") == "kept\n"
-    assert get("pod", "scratch")["spec"]["tolerations"] == IMPATIENT
-    assert set(on("bootstrap", "cat", "/root/ready").stdout.splitlines()) == {"1", "2"}
+    assert read_database_log() == [*log, "flushed", "started"]
     acked = {f"/acked/{each}" for each in on("bootstrap", "cat", "/root/acked").stdout.split()}
     etcdctl = ETCDCTL.replace("127.0.0.1", "10.200.0.11").split()
     stored = on("bootstrap", *etcdctl, "get", "--prefix", "--keys-only", "/acked/").stdout
@@ -165,6 +235,172 @@ def test_masters_and_workers_are_patched_and_rebooted_unnoticed():
     assert observed.successful_connections
     assert not observed.failed_connections, observed
     run_successfully("health")
+
+
+@keeps(busy)
+def test_replicas_with_scratch_files_move_with_consent_and_lose_no_request():
+    def set_volumes(volumes):
+        patch = json.dumps({"spec": {"template": {"spec": {"volumes": volumes}}}})
+        kubectl("patch", "deployment", "web", "--type=merge", f"--patch={patch}")
+        kubectl("rollout", "status", "deployment", "web", "--timeout=2m")
+        wait_for_pods(3)
+
+    set_volumes(SCRATCH)
+    code, refusal, _ = runner("reboot_node", "worker-*")
+    assert (code, refusal["error"]["next_command"].split()[-1]) == (
+        5,
+        "accept_loss=default/web:data",
+    )
+
+    with losing_no_request():
+        run_successfully("reboot_node", "worker-*", "accept_loss=default/web:data")
+
+    set_volumes(None)
+
+
+@keeps(busy)
+def test_database_waits_for_a_disk_that_was_mounted_by_hand():
+    mount = ("mount", "--bind", "/srv/disk", "/srv/database")
+    on("worker-2", "sh", "-c", "mv /srv/database /srv/disk && mkdir /srv/database")
+    on("worker-2", *mount)
+    log = read_database_log()
+
+    code, report, _ = runner("reboot_node", "worker-2", "drain_timeout_s=60")
+
+    assert (code, "volume-not-mounted" in list_codes(report)) == (8, True)
+    assert not on("worker-2", "ls", "/srv/database").stdout
+    on("worker-2", *mount)
+    assert not run_successfully("reboot_node", "worker-2")["patched_nodes"]
+    assert read_database_log() == [*log, "flushed", "started"]
+    on("worker-2", "sh", "-c", "umount /srv/database && mv -T /srv/disk /srv/database")
+
+
+@keeps(busy)
+def test_node_whose_firewall_drops_pod_traffic_after_the_boot_stays_cordoned():
+    on("worker-1", "tee", "/etc/systemd/system/drops.service", stdin=DROP_FORWARDED)
+    on("worker-1", "systemctl", "enable", "drops")
+
+    code, report, _ = runner("reboot_node", "worker-1")
+
+    assert (code, "probe-failed" in list_codes(report), is_cordoned("worker-1")) == (8, True, True)
+    boot_id = read_boot_id("worker-1")
+    on("worker-1", "sh", "-c", "systemctl disable drops && nft delete table inet lab")
+    run_successfully("reboot_node", "worker-1")
+    assert (read_boot_id("worker-1"), is_cordoned("worker-1")) == (boot_id, False)
+
+
+@keeps(busy)
+def test_budget_protects_a_replica_that_is_not_ready():
+    unready = workload("unready")
+    create(with_container(unready, readinessProbe={"exec": {"command": ["false"]}}))
+    create(budget("unready", "unready", 1))
+    until("the Pod", lambda: [pod["status"]["phase"] for pod in list_pods()] == ["Running"] * 4)
+    boot_id = read_boot_id("worker-1")
+
+    code, report, _ = runner("reboot_node", "worker-1", "drain_timeout_s=20")
+
+    assert (code, "drain-timeout" in list_codes(report)) == (7, True)
+    assert read_boot_id("worker-1") == boot_id
+    kubectl("delete", "deployment,poddisruptionbudget", "unready")
+    kubectl("uncordon", "worker-1")
+    wait_for_pods(3)
+
+
+@keeps(busy)
+def test_execution_of_a_cron_job_is_waited_for():
+    template = pod_template("report", ("sleep", "45"), restartPolicy="OnFailure", volumes=SCRATCH)
+    spec = {"schedule": "* * * * *", "jobTemplate": {"spec": {"template": template}}}
+    create(api_object("batch/v1", "CronJob", "report", spec))
+    wait_for_pods(4)
+    kubectl("patch", "cronjob", "report", '--patch={"spec":{"suspend":true}}')
+
+    code, report, _ = runner("reboot_node", "worker-1", "drain_timeout_s=5")
+    assert code == 7
+    assert "accept_loss=default/report" in report["nodes"][0]["error"]["next_command"].split()
+    report = run_successfully("reboot_node", "worker-1")
+
+    [job] = get("jobs")["items"]
+    assert (job["status"].get("succeeded"), job["status"].get("failed")) == (1, None)
+    assert not report["accepted_losses"]
+    kubectl("delete", "cronjob", "report")
+
+
+@keeps(busy)
+def test_inhibitor_and_slow_shutdown_are_waited_for():
+    update = ("systemd-inhibit", "--what=shutdown", "sh", "-c", "sleep 45; touch /root/flashed")
+    on("worker-1", "systemd-run", "--collect", *update)
+    # It stops before the minion does, which keeps responding.
+    slow = ("After=salt-minion.service", "ExecStop=/bin/sleep 160", "TimeoutStopSec=200")
+    on("worker-1", "systemd-run", *(f"--property={each}" for each in slow), "sleep", "3600")
+    started = time.monotonic()
+
+    run_successfully("reboot_node", "worker-1")
+
+    assert time.monotonic() - started > 45 + 160
+    on("worker-1", "rm", "/root/flashed")
+
+
+@keeps(busy)
+@pytest.mark.parametrize("sls", ["rebooting", "slow"])
+def test_state_may_reboot_the_host_or_stop_its_kubelet(sls):
+    def count_boots():
+        return on("worker-2", "journalctl", "--list-boots", "--quiet").stdout.count("\n")
+
+    log, boots = read_database_log(), count_boots()
+
+    report = run_successfully("reboot_node", "worker-2", f"sls={sls}")
+
+    assert report["patched_nodes"] == report["rebooted_nodes"] == ["worker-2"]
+    assert count_boots() == boots + 1
+    assert read_database_log() == [*log, "flushed", "started"]
+
+
+@keeps(busy)
+def test_if_needed_asks_dnf():
+    boot_id = read_boot_id("worker-1")
+    assert not run_successfully("reboot_node", "worker-1", "if_needed=True")["nodes"]
+    report = run_successfully("reboot_node", "worker-1", "if_needed=True", "sls=patch")
+    assert (report["patched_nodes"], report["rebooted_nodes"]) == (["worker-1"], [])
+    assert read_boot_id("worker-1") == boot_id
+
+    report = run_successfully("reboot_node", "worker-1", "if_needed=True", "sls=update")
+
+    print(report["notes"])
+    assert "kubelet" in report["notes"][0]
+    assert read_boot_id("worker-1") != boot_id
+
+
+@keeps(busy)
+def test_host_that_stays_off_is_reported_and_finished_later():
+    declaration = json.loads(on("bootstrap", "cat", PILLAR).stdout)
+    impatient = {"metalk8s_expand": {**declaration["metalk8s_expand"], "deploy_timeout": 75}}
+    on("bootstrap", "tee", PILLAR, stdin=json.dumps(impatient))
+
+    code, report, _ = runner("reboot_node", "worker-2", "power_off=True")
+
+    assert (code, "host-down" in list_codes(report), is_up("worker-2")) == (7, True, False)
+    on("bootstrap", "tee", PILLAR, stdin=json.dumps(declaration))
+    with ThreadPoolExecutor(1) as pool:
+        resumed = pool.submit(runner, "reboot_node", "worker-2", "power_off=True")
+        until("the run to wait", lambda: read_step("worker-2"))
+        lab("start", "worker-2")
+        boot_id = read_boot_id("worker-2")
+        code, _, process = resumed.result()
+    assert (code, read_boot_id("worker-2"), is_cordoned("worker-2")) == (0, boot_id, False)
+    assert "powering the host off" not in process.stderr
+
+
+@keeps(busy)
+def test_interrupt_finishes_the_node_and_prints_the_rest():
+    with ThreadPoolExecutor(1) as pool:
+        run = pool.submit(runner, "reboot_node", "worker-*")
+        until("the reboot", lambda: read_step("worker-1") == "reboot")
+        on("bootstrap", "pkill", "--signal=INT", "--full", "[m]etalk8s_expand.reboot_node.*Main")
+        code, report, _ = run.result()
+
+    assert (code, report["rebooted_nodes"], is_cordoned("worker-1")) == (10, ["worker-1"], False)
+    assert report["command"].endswith("reboot_node worker-2")
+    run_successfully("reboot_node", "worker-2")
 
 
 @keeps(busy)
@@ -191,7 +427,7 @@ def test_killed_run_is_finished_after_a_slow_boot_without_another_reboot():
     # The kubelet stays down until the Node is tainted, as it would during a server's boot.
     drop_in = "/etc/systemd/system/kubelet.service.d/slow.conf"
     on("worker-1", "install", "-D", "/dev/stdin", drop_in, stdin="[Unit]\nConditionPathExists=/no")
-    boot_id, uid = read_boot_id("worker-1"), get("pod", "scratch")["metadata"]["uid"]
+    boot_id = read_boot_id("worker-1")
     start_unit("reboots", "exec salt-run metalk8s_expand.reboot_node worker-1")
 
     def is_tainted():
@@ -207,8 +443,6 @@ def test_killed_run_is_finished_after_a_slow_boot_without_another_reboot():
     run_successfully("reboot_node", "worker-1", "wait_s=120")
 
     assert read_boot_id("worker-1") == new_boot_id != boot_id
-    scratch = get("pod", "scratch")
-    assert (scratch["metadata"]["uid"], is_true(scratch, "Ready")) == (uid, True)
     assert not is_cordoned("worker-1")
 
 
@@ -218,21 +452,21 @@ def test_guide_works_with_the_restricted_role(cluster):
     follow("restrict-kubeconfig.md")
 
     with open_guide("reboot.md") as guide:
-        guide.follow(until="reboot_node")
-        wait_for_master()
+        guide.follow(until="crictl")
+        # A state's result must not depend on the job cache.
+        on("bootstrap", "tee", "/etc/salt/master.d/zz.conf", stdin="job_cache: false")
 
     assert read_boot_id("cp-1") != boot_id
     assert_packages_are_locked("cp-1", cluster)
-    assert is_true(get("pod", "scratch"), "Ready")
+    assert read_database_log()[-2:] == ["flushed", "started"]
 
 
 def reboot_by_hand(name):
     """Take the steps of the Kubernetes documentation, between two checks of the cluster."""
-    run_successfully("health")
-    # kubectl could only get the Pods with data off the node by deleting that data.
-    kubectl("drain", name, "--ignore-daemonsets", f"--pod-selector={LABEL} notin (scratch)")
+    run_successfully("health", name, "probe=True")
+    kubectl("drain", name, "--ignore-daemonsets")
     boot_id = read_boot_id(name).strip()
-    on(name, "sh", "-c", "cat /proc/sys/kernel/random/boot_id >> /root/patched")
+    on(name, "sh", "-c", f"{NOTE_BOOT}; sleep 3")
     on(name, "systemctl", "--no-block", "reboot")
     status = ("kubectl", "get", "node", name, "--output=jsonpath={.status.nodeInfo.bootID}")
     until("a new boot", lambda: on("bootstrap", *status, check=False).stdout not in ("", boot_id))

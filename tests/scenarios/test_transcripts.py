@@ -56,7 +56,8 @@ def transcribe(cluster, command):
 def test_output_matches_its_transcript(cluster, tmp_path, name):
     cluster.declare("w-2")
     if name == "reboot_node":
-        cluster.replica_sets.start("cache", "w-1", volumes=[{"name": "files", "emptyDir": {}}])
+        cluster.replica_sets.start("database", "w-1")
+        cluster.replica_sets.give_volume("database", "w-1")
     if name == "report":
         cluster.declare("w-3", fails_in_highstate="no space left")
 

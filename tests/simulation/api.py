@@ -15,6 +15,7 @@ from tests.fakes.leases import LEASES
 from tests.fakes.nodes import forget_cordon_manager
 from tests.fakes.pod_network import FakePodNetwork
 from tests.simulation.storage import is_out_of_service
+from tests.simulation.workloads import BUDGET
 
 TAINT_EVENT = "out-of-service changed"
 
@@ -34,6 +35,12 @@ class Api(KubeWithKubelets):
         serve = partial(super().request, method, path, body, query, content_type)
         is_change = method != "GET" and "dryRun" not in (query or {})
         return self._send(f"{method} {path}", serve, is_change and not path.startswith(LEASES))
+
+    def request_status(self, method, path, body, query=None, timeout=None):
+        pod = path.endswith("/eviction") and self.pods_by_name.get(body["metadata"]["name"])
+        if pod and not self._cluster.replica_sets.allows_eviction(pod):
+            return BUDGET
+        return super().request_status(method, path, body, query, timeout)
 
     def get_text(self, path):
         return self._send(f"GET {path}", partial(super().get_text, path), is_change=False)

@@ -47,7 +47,7 @@ class Controllers:
 
     @property
     def is_idle(self):
-        is_booting = any(each.boots_at for each in self._cluster.machines.values())
+        is_booting = any(each.boots_at or each.stops_at for each in self._cluster.machines.values())
         return not (self._unready_at or self._collect_at or self._restart_at or is_booting)
 
     def settle(self):

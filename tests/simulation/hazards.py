@@ -21,6 +21,7 @@ STILL_VOTES = "although it has an etcd member"
 KUBELET_IS_BACK = "although its kubelet is back"
 TWICE = "twice for one request"
 SCHEDULABLE = "although it is not cordoned"
+NO_ROUTES = "although it has no routes yet"
 WILL_NOT_START = "although its kubelet will not start again"
 
 # A learner's promotion and a rollback only end what has begun, so they may go on.
@@ -63,7 +64,10 @@ def find_hazards(cluster, action, name):
         yield DURING_UPGRADE
     # A stop during the last request before a step has come too late for its check.
     is_in_time = cluster.process.last_request != cluster.process.hit
-    if action in DISRUPTIVE_STEPS and fault and fault.kind == STOP and is_in_time:
+    # A reboot finishes the nodes that it has started.
+    is_reboot = cluster.process.function == "reboot_node"
+    starts = ["step guard started"] if is_reboot else DISRUPTIVE_STEPS
+    if action in starts and fault and fault.kind == STOP and is_in_time:
         yield AFTER_STOP
     if action in LOCKED and fault and fault.kind == world.LOCK_LOST:
         yield WITHOUT_LOCK
@@ -71,13 +75,21 @@ def find_hazards(cluster, action, name):
         machine = cluster.machines[fault.target]
         if machine.name == name and machine in cluster.controllers.kubelets:
             yield KUBELET_IS_BACK
-    if action == "rebooted" and not node["spec"].get("unschedulable"):
-        yield SCHEDULABLE
-    if action == "rebooted" and cluster.machine(name).host_facts.get("swap_at_boot"):
-        yield WILL_NOT_START
+    if is_reboot:
+        yield from _find_reboot_hazards(cluster, action, name)
     if address := cluster.addresses.get(name):
         yield from _find_control_plane_hazards(cluster, action, address)
     yield from unknowns.find_hazards(cluster, action, name)
+
+
+def _find_reboot_hazards(cluster, action, name):
+    is_cordoned = cluster.kube.nodes_by_name.get(name, {}).get("spec", {}).get("unschedulable")
+    if action == "rebooted" and not is_cordoned:
+        yield SCHEDULABLE
+    if action == "rebooted" and cluster.machine(name).host_facts.get("swap_at_boot"):
+        yield WILL_NOT_START
+    if action == "cordon changed" and not is_cordoned and name in cluster.routing.waiting:
+        yield NO_ROUTES
 
 
 def _find_control_plane_hazards(cluster, action, address):

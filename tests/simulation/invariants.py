@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_us
 from metalk8s_expand.runs.journal.reader import read_journal
 from tests.simulation import (
     advice,
@@ -48,10 +49,8 @@ STEP_EVENTS = {
     "member": {"leadership moved", "voter removed", "learner removed"},
     "retire": {"wiped", "key deleted"},
     "key": {"key deleted"},
-    "budgets": {"pod evicted"},
     "patch": {"patched"},
-    "leadership": {"leadership moved"},
-    "reboot": {"rebooted"},
+    "reboot": {"leadership moved", "rebooted"},
     "node": {"node deleted", "node withdrawn", "pod evicted", "out-of-service changed"},
 }
 # The same for each kind of ``pending_work``.
@@ -75,7 +74,16 @@ def keeps_the_control_plane(cluster, outcome):
 
 
 def reboots_a_node_once_and_safely(cluster, outcome):
-    yield from _list_incidents(outcome, hazards.TWICE, hazards.SCHEDULABLE, hazards.WILL_NOT_START)
+    yield from _list_incidents(
+        outcome, hazards.TWICE, hazards.SCHEDULABLE, hazards.WILL_NOT_START, hazards.NO_ROUTES
+    )
+
+
+def finishes_its_nodes_after_a_stop(cluster, outcome):
+    if outcome.function == "reboot_node" and outcome.exit_code == 10:
+        started = {event.node for event in outcome.own_events if event.kind == "cordon changed"}
+        held = [name for name in started if is_cordoned_by_us(cluster.node(name))]
+        yield from (f"{name} is left cordoned" for name in held)
 
 
 def reboots_one_node_at_a_time(cluster, outcome):
@@ -345,6 +353,7 @@ AFTER_EVERY_COMMAND = (
     keeps_one_writer,
     reboots_a_node_once_and_safely,
     reboots_one_node_at_a_time,
+    finishes_its_nodes_after_a_stop,
     *losses.INVARIANTS,
     yields_to_an_upgrade,
     stops_without_its_lock,

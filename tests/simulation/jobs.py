@@ -50,6 +50,11 @@ class Behavior:
     fails_in_verification: str = ""
     # What the operator's state changes on its host.
     patched_facts: dict = field(default_factory=dict)
+    # How long that state takes, and what it returns. None stands for no return at all.
+    state_s: float = 0.0
+    state_result: dict | None = field(default_factory=lambda: {"state": {"result": True}})
+    # Whether it reboots the host itself.
+    state_reboots: bool = False
     install_s: float = 20.0
     # How long the standalone deployment takes to start the kubelet, and then to finish.
     kubelet_s: float = 0.0

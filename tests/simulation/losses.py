@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from fnmatch import fnmatchcase
 
-from tests.simulation.replica_sets import DATA_LOST, LEFT_DOWN, SUCCESSOR_DOWN
+from tests.simulation.replica_sets import DATA_LOST, EMPTY_MOUNT, LEFT_DOWN, SUCCESSOR_DOWN
 from tests.simulation.workloads import KILLED, LOST, REDEPLOYED
 
 
@@ -28,7 +28,7 @@ def redeploys_one_working_node_at_a_time(cluster, outcome):
 
 def loses_no_data_without_consent(cluster, outcome):
     for incident in outcome.incidents:
-        if incident.kind == LOST:
+        if incident.kind in (LOST, EMPTY_MOUNT):
             yield str(incident)
         elif incident.kind == DATA_LOST:
             name = incident.action

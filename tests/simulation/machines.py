@@ -44,6 +44,17 @@ class Machine:
     # When a reboot ends, and how long one takes.
     boots_at: float | None = None
     reboot_s: float = 60.0
+    # The same for the shutdown before that, in which everything but the kubelet still responds.
+    stops_at: float | None = None
+    shutdown_s: float = 0.0
+    stays_off: bool = False
+    # Until when a program blocks a shutdown.
+    inhibited_until: float = 0.0
+    # What dnf needs-restarting prints.
+    restart_advice: str = "Reboot is required to fully utilize these updates."
+    # The file system at each path, and the paths that a boot does not mount.
+    mounts: dict[str, str] = field(default_factory=dict)
+    manual_mounts: tuple[str, ...] = ()
     # The ID of its minion, which is also the name of its kubelet.
     name: str | None = None
     installed: set[str] = field(default_factory=set)
@@ -130,7 +141,9 @@ class Machine:
         return f"{self.boots:036x}"
 
     def boot(self):
-        self.boots, self.boots_at = self.boots + 1, None
+        self.boots, self.boots_at, self.stops_at = self.boots + 1, None, None
+        for path in self.manual_mounts:
+            self.mounts.pop(path, None)
         self.is_on = True
         self.stopped.clear()
         self.has_registered = False

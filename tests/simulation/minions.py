@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+import shlex
 from functools import partial
 
 from metalk8s_expand.cluster.certificates import collection
@@ -15,6 +17,7 @@ from metalk8s_expand.deployments.standalone import node_pillar
 from metalk8s_expand.deployments.standalone import proxies as standalone_proxies
 from metalk8s_expand.operations.pod_test import routes
 from metalk8s_expand.operations.preflight import next_boot
+from metalk8s_expand.operations.reboot import baseline
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.remote import host_facts, nginx_proxy
 from metalk8s_expand.platform.salt.keys import ACCEPTED
@@ -50,6 +53,21 @@ class Keys(FakeKeys):
             self.denied[machine.name] = machine.minion_key
 
 
+class _OpenJob:
+    def __init__(self, clock, arrival, returns):
+        self._clock, self._arrival, self._returns = clock, arrival, returns
+
+    def get_id(self):
+        return "1"
+
+    def read_first_returns(self):
+        returns = self._returns.items() if self._clock.time >= self._arrival else ()
+        return {name: value for name, value in returns if value is not None}
+
+    def close(self):
+        pass
+
+
 class Minions:
     def __init__(self, cluster):
         self._cluster = cluster
@@ -66,6 +84,8 @@ class Minions:
         self.delays = {}
         # The time of arrival and the value of each late return, by job ID and minion.
         self._late_returns = {}
+        # When the operator's state ends on each minion.
+        self._busy_until = {}
         self.can_reload_proxy = lambda name: True
         # Called with a node's name. A result other than None replaces the success.
         self.on_proxy_restart = lambda name: None
@@ -141,6 +161,13 @@ class Minions:
         }
         return job_id, returns
 
+    def start_job(self, minions, function, arguments):
+        [name] = minions
+        arrival = self._cluster.clock.time + self._cluster.behaviors[name].state_s
+        returns = self.run_job(minions, function, arguments, waits_if_silent=True)
+        self._busy_until[name] = arrival
+        return _OpenJob(self._cluster.clock, arrival, returns)
+
     def read_returns(self, job_id):
         now = self._cluster.clock.time
         late = self._late_returns[job_id]
@@ -193,6 +220,9 @@ class Minions:
             return self.answers[name, function]
         if function in CHANGES:
             return CHANGES[function](self, machine, *arguments)
+        if function == "saltutil.running":
+            is_busy = self._busy_until.get(name, 0) > self._cluster.clock.time
+            return [{"jid": "1", "fun": "state.sls"}] * is_busy
         if function == proxies.READ_FUNCTION:
             return describe_proxy(machine.proxy, self.can_reload_proxy(machine.name))
         if function.startswith("cmd."):
@@ -201,7 +231,15 @@ class Minions:
 
     def _run_command(self, machine, function, arguments):
         if arguments == [boots.READ_COMMAND]:
-            return machine.boot_id
+            state = "stopping" if machine.stops_at else "running"
+            blocked = "shutdown" * (machine.inhibited_until > self._cluster.clock.time)
+            return f'{machine.boot_id} {state} b false s "{blocked}"'
+        if arguments == [boots.NEED_COMMAND]:
+            return machine.restart_advice
+        if match := re.match(r"\nfor path in (.*); do", str(arguments[0])):
+            assert arguments == [baseline.MOUNTS_COMMAND.format(match[1])]
+            paths = shlex.split(match[1])
+            return "\n".join(f"mount: {machine.mounts.get(path, '/ xfs')}" for path in paths)
         if function == next_boot.FUNCTION and "stdin" in arguments[-1]:
             facts = self._cluster.ssh.gather_facts(machine, {"leftovers": ()})
             return host_facts.MARK + json.dumps(facts)
@@ -225,12 +263,12 @@ class Minions:
         machine.proxy = addresses
         return RELOADED
 
-    def _reboot(self, machine, command):
-        if command == boots.REBOOT_COMMAND.format(machine.boot_id):
-            self._cluster.workloads.note_reboot(machine)
-            self._cluster.record("rebooted", machine.name)
-            machine.is_on = False
-            machine.boots_at = self._cluster.clock.time + machine.reboot_s
+    def _shut_down(self, machine, command):
+        if machine.inhibited_until > self._cluster.clock.time:
+            return boots.INHIBITED
+        for action in () if machine.stops_at else ("reboot", "poweroff"):
+            if command == boots.SHUTDOWN_COMMAND.format(boot_id=machine.boot_id, action=action):
+                self._cluster.shut_down(machine, stays_off=action == "poweroff")
         return ""
 
     def _apply_state(self, machine, sls, keywords):
@@ -238,7 +276,9 @@ class Minions:
         if sls == PATCH_SLS:
             cluster.record("patched", machine.name)
             machine.host_facts |= cluster.behaviors[machine.name].patched_facts
-            return {"state": {"result": True}}
+            if cluster.behaviors[machine.name].state_reboots:
+                cluster.shut_down(machine)
+            return cluster.behaviors[machine.name].state_result
         is_standalone = sls == detection.APISERVER_PROXY
         if is_standalone == cluster.is_metalk8s or keywords["saltenv"] != cluster.saltenv:
             return [f"No matching sls found for '{sls}' in env '{keywords['saltenv']}'"]
@@ -276,7 +316,7 @@ def _list_standalone_servers(machine):
 
 CHANGES = {
     proxy_reload.RELOAD_FUNCTION: Minions._reload_proxy,
-    boots.REBOOT_FUNCTION: Minions._reboot,
+    boots.SHUTDOWN_FUNCTION: Minions._shut_down,
     "state.sls": Minions._apply_state,
     "file.remove": Minions._remove_file,
     "file.rename": Minions._move_etcd_data,
@@ -291,6 +331,5 @@ READS = {
     "metalk8s_expand_host.connect": lambda machine: {},
     "mine.update": lambda machine: True,
     "saltutil.kill_job": lambda machine: True,
-    "saltutil.running": lambda machine: [],
     "test.ping": lambda machine: True,
 }

@@ -10,14 +10,16 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.nodes.manifest import HOSTNAME_LABEL
 from metalk8s_expand.platform.kubernetes.objects import format_micro_time
 from tests.fakes.kube import PODS
 from tests.fakes.kubelets import NAMESPACE
-from tests.simulation.workloads import Incident
+from tests.simulation.workloads import KILLED, Incident
 
 DNS = "coredns"
 NO_DNS = "has lost its last Ready replica of CoreDNS"
 DATA_LOST = "has lost its emptyDir"
+EMPTY_MOUNT = "has started on an empty mount point"
 LEFT_DOWN = "lacks a Pod, but its node is dismantled"
 SUCCESSOR_DOWN = "although its successor is down"
 QUOTA = 'pods "x" is forbidden: failed quota: memory: must specify requests.memory'
@@ -37,8 +39,9 @@ class ReplicaSet:
     preempts: str = ""
     # When each Pod was bound, by name.
     bound_at: dict = field(default_factory=dict)
-    # The Pods that restart on their node, where they have worked before.
-    restarting: set = field(default_factory=set)
+    # The node and the path of its local volume.
+    volume: tuple = ()
+    min_available: int = 0
 
 
 class ReplicaSets:
@@ -94,10 +97,13 @@ class ReplicaSets:
             each.obj.pop("status", None)
 
     def judge(self, action, node):
-        """Record what speaks against dismantling this node now."""
+        """Record what speaks against rebooting or dismantling this node now."""
+        incidents = self._cluster.workloads.incidents
+        for name in self.sets if action == "rebooted" else ():
+            if any(pod["spec"]["nodeName"] == node for pod in self.list_pods(name)):
+                incidents.append(Incident(KILLED, node, self.format_scope(name)))
         if action not in ("api server stopped", "wiped"):
             return
-        incidents = self._cluster.workloads.incidents
         for name, count in self.disturbed.get(node, {}).items():
             staying = [pod for pod in self.list_pods(name) if pod["spec"]["nodeName"] != node]
             if sum(map(_is_ready, staying)) < min(count, self.sets[name].obj["spec"]["replicas"]):
@@ -107,19 +113,40 @@ class ReplicaSets:
         if is_joined and new in self._kube.dead_kubelets:
             incidents.append(Incident(SUCCESSOR_DOWN, node, action))
 
-    def restart(self, node, outage_s):
-        """Restart the Pods of a host that has booted, unless they did not tolerate its outage."""
-        for name, each in self.sets.items():
-            for pod in [pod for pod in self.list_pods(name) if pod["spec"]["nodeName"] == node]:
-                metadata = pod["metadata"]
-                limits = [t.get("tolerationSeconds", outage_s) for t in pod["spec"]["tolerations"]]
-                if min(limits, default=outage_s) < outage_s:
-                    self._note_disturbance(name, pod, node)
-                    del self._kube.objects[PODS.format(metadata["namespace"])][metadata["name"]]
-                elif _is_ready(pod):
-                    pod["status"] = _build_status(is_ready=False)
-                    each.bound_at[metadata["name"]] = self._cluster.clock.time
-                    each.restarting.add(metadata["name"])
+    def give_volume(self, name, node, path="/srv/data"):
+        """Give a workload of one Pod a local volume, on a disk of its own."""
+        term = {"key": HOSTNAME_LABEL, "operator": "In", "values": [node]}
+        spec = {
+            "local": {"path": path},
+            "claimRef": {"namespace": NAMESPACE, "name": name},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [term]}]}},
+        }
+        self._kube.put("/api/v1/persistentvolumes", {"metadata": {"name": name}, "spec": spec})
+        claim = {"metadata": {"name": name}, "spec": {"volumeName": name}}
+        self._kube.put(f"/api/v1/namespaces/{NAMESPACE}/persistentvolumeclaims", claim)
+        volume = {"name": "data", "persistentVolumeClaim": {"claimName": name}}
+        for pod in [self.sets[name].obj["spec"]["template"], *self.list_pods(name)]:
+            pod["spec"]["volumes"] = [*pod["spec"].get("volumes", ()), volume]
+        self.sets[name].volume = node, path
+        self._cluster.machine(node).mounts[path] = f"{path} ext4 / uuid-of-{name}"
+
+    def protect(self, name, min_available):
+        """Give a workload a disruption budget."""
+        self.sets[name].min_available = min_available
+        spec = self.sets[name].obj["spec"]
+        budget = {
+            "metadata": {"name": name, "namespace": NAMESPACE},
+            "spec": {"selector": spec["selector"]},
+            "status": {"expectedPods": spec["replicas"], "desiredHealthy": min_available},
+        }
+        self._kube.put(f"/apis/policy/v1/namespaces/{NAMESPACE}/poddisruptionbudgets", budget)
+        return budget
+
+    def allows_eviction(self, pod):
+        name = pod["metadata"].get("generateName", "").removesuffix("-")
+        if name not in self.sets or "deletionTimestamp" in pod["metadata"]:
+            return True
+        return self.count_ready(name) - _is_ready(pod) >= self.sets[name].min_available
 
     def list_pods(self, name):
         """Return the Pods of a workload that are not terminating."""
@@ -224,15 +251,12 @@ class ReplicaSets:
 
     def _advance(self, name, pod):
         each, now = self.sets[name], self._cluster.clock.time
-        if pod["metadata"]["name"] in each.restarting:
-            is_ready = now >= each.bound_at[pod["metadata"]["name"]] + START_S
-            pod["status"] = _build_status(is_ready)
-            return
         if each.preempts:
             self._preempt(name, pod)
         if not pod["spec"]["nodeName"]:
             pod["spec"]["nodeName"] = "" if each.fault == "no room" else self._find_node(name)
             each.bound_at[pod["metadata"]["name"]] = now
+            self._judge_start(name, pod["spec"]["nodeName"])
         has_started = now >= each.bound_at.get(pod["metadata"]["name"], 0) + START_S
         pod["status"] = _build_status(
             has_started and not each.fault and bool(pod["spec"]["nodeName"])
@@ -244,14 +268,23 @@ class ReplicaSets:
             waiting = {"reason": "ImagePullBackOff", "message": NO_IMAGE}
             pod["status"]["containerStatuses"] = [{"name": "main", "state": {"waiting": waiting}}]
 
+    def _judge_start(self, name, node):
+        incidents, volume = self._cluster.workloads.incidents, self.sets[name].volume
+        if node and volume and volume[1] not in self._cluster.machine(node).mounts:
+            incidents.append(Incident(EMPTY_MOUNT, node, self.format_scope(name)))
+
     def _find_node(self, name, besides=""):
         """Return the schedulable node with the fewest replicas, or an empty string."""
         load = Counter(pod["spec"]["nodeName"] for pod in self.list_pods(name))
+        each = self.sets[name]
+        selector = each.obj["spec"]["template"]["spec"].get("nodeSelector", {})
         nodes = [
             node
             for node, obj in self._kube.nodes_by_name.items()
             if node != besides and "status" in obj and node not in self._kube.dead_kubelets
             if not obj["spec"].get("unschedulable")
+            if selector.items() <= obj["metadata"]["labels"].items()
+            if node in each.volume or not each.volume
         ]
         return min(nodes, key=lambda node: (load[node], node), default="")
 

@@ -38,6 +38,11 @@ class Routing:
                 self.waiting[machine.name] = self._cluster.clock.time + STARTUP_WAIT_S
         self._machines[machine.name] = machine
 
+    def restart(self, name):
+        """BIRD waits for its peers after every start."""
+        if self._cluster.is_metalk8s and not self.felix_programs_routes:
+            self.waiting[name] = self._cluster.clock.time + STARTUP_WAIT_S
+
     def settle(self):
         """End the waits that are over, and return the names of those nodes."""
         finished = [

@@ -117,11 +117,18 @@ def reboot_leader_and_worker(cluster):
 
 @situation
 def reboot_slow_worker_with_data(cluster):
-    outage = {"key": "node.kubernetes.io/unreachable", "tolerationSeconds": 30}
-    volumes = [{"name": "scratch", "emptyDir": {}}]
-    cluster.replica_sets.start("cache", "w-1", volumes=volumes, tolerations=[outage])
+    cluster.replica_sets.start("db", "w-1")
+    cluster.replica_sets.give_volume("db", "w-1")
     cluster.replica_sets.start("shop", "w-1")
+    cluster.machine("w-1").shutdown_s = 30
     return "reboot_node w-1"
+
+
+@situation
+def reboot_worker_through_its_state(cluster):
+    cluster.behaviors["w-1"].state_reboots = True
+    cluster.behaviors["w-1"].state_result = None
+    return "reboot_node w-1 sls=patch"
 
 
 @situation

@@ -174,7 +174,9 @@ class Workloads:
             self.incidents.append(Incident(KILLED, name))
 
     def note_reboot(self, machine):
-        """A Pod without a controller restarts with its host."""
+        protected = self._kube.pods_by_name.get(PROTECTED_POD)
+        if protected and protected["spec"]["nodeName"] == machine.name:
+            self.incidents.append(Incident(KILLED, machine.name))
         bound = self._find_pod(machine.name)
         if self._runs_pod(machine, machine.name) and not _is_terminating(bound):
             self.incidents.append(Incident(KILLED, machine.name))

@@ -51,7 +51,7 @@ sed -i 's/pam_umask.so/& umask=077 nousergroups/' /etc/pam.d/common-session*
 # dnf must not depend on what python3 is.
 sed -i '1c#!{rpms.DEBIAN_PYTHON}' /usr/bin/dnf-3
 find /usr/lib/python3/dist-packages/dnf-plugins /etc/dnf/plugins \\
-    -type f ! -name 'versionlock*' -delete
+    -type f ! -name 'versionlock*' ! -name 'needs_restarting*' -delete
 find /etc/systemd/system -name 'dnf-*' -delete
 rpm --install /{_OS_REPOSITORY}/rocky-release-*.rpm
 # The chroot has the network settings of the machine that builds it.

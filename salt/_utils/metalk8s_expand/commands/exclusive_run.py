@@ -151,7 +151,7 @@ class _StopNotice:
         message = Hint(f"{requester}: the run ends now")
         if active_steps:
             message = Hint(
-                f"{requester}: no further step starts, and the run ends after {active_steps};"
+                f"{requester}: the run ends after the work in progress ({active_steps});"
                 " follow it: ",
                 FOLLOW_HINT,
                 "; a second signal exits this command, but its jobs continue",

@@ -21,14 +21,7 @@ from metalk8s_expand.operations.reboot.workflow import execute_reboots
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.console.messages import group_rows, render_error, render_warnings
-from metalk8s_expand.platform.console.text import (
-    Block,
-    Row,
-    Segment,
-    build_list_block,
-    build_paragraph,
-    build_text_block,
-)
+from metalk8s_expand.platform.console.text import Block, Row, Segment, build_text_block
 from metalk8s_expand.platform.errors import ExpandError, SettingsError, raise_if_error
 from metalk8s_expand.platform.kubernetes.objects import get_name
 from metalk8s_expand.platform.messages import Command, Hint, build_command
@@ -36,7 +29,7 @@ from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.options import parse_options
 from metalk8s_expand.runs.reports.render import render_losses
-from metalk8s_expand.runs.reports.report import OperationResult, describe_cluster
+from metalk8s_expand.runs.reports.report import OperationResult
 
 
 def reboot_node(ctx: CommandContext, arguments: Mapping[str, Any]) -> Result:
@@ -95,8 +88,7 @@ class RebootNode:
             plan, error = self._plan(run.cluster, settings, run.base_clock, run.earlier_jobs)
         raise_if_error(error)
         approvals.begin(run, settings, plan, self.options.plan)
-        before = describe_cluster(plan.all_nodes.values(), plan.members)
-        yield OperationResult(execute_reboots(run, settings, plan), not plan.nodes, [], {}, before)
+        yield execute_reboots(run, settings, plan)
 
     def _plan(
         self, cluster: ClusterContext, settings: Settings, clock: Clock, jobs: Collection[str] = ()
@@ -114,27 +106,29 @@ class RebootNode:
 def _render_plan(
     plan: RebootPlan, error: ExpandError | None, command: Command | None
 ) -> list[Block]:
-    def describe(node: NodeRebootPlan) -> Row:
-        return (", ".join(node.roles), ", ".join(step.name for step in node.steps))
-
     blocks = [build_text_block(Segment(f"Reboot of {plan.request.selection}", "title"))]
     if error:
         return blocks + render_error(error)
     if plan.nodes:
-        groups = group_rows(plan.nodes, lambda node: (node.name, describe(node)))
-        rows = tuple((label, *describe(group[0])) for label, group in groups)
-        blocks.append(Block(header=("node", "roles", "steps"), rows=rows, complete=True))
-        planned = {each.step for node in plan.nodes for each in node.steps}
+        groups = group_rows(plan.nodes, lambda node: (node.name, _describe(node)))
+        rows = tuple((label, *_describe(group[0])) for label, group in groups)
+        header = ("node", "roles", "Pods that are down until it is back")
+        planned = {step for node in plan.nodes for step in node.steps}
         actions = tuple((step.name.value, step.purpose) for step in REBOOT_STEPS if step in planned)
+        blocks.append(Block(header=header, rows=rows, complete=True))
         blocks.append(Block(header=("step", "action"), rows=actions, complete=True))
-    if lines := [f"{n.name}: {', '.join(n.staying)}" for n in plan.nodes if n.staying]:
-        title = Segment("These Pods stay, and are down while their host reboots:", "warn")
-        blocks.append(build_list_block(build_paragraph(title), list(map(Hint, lines)), "nodes"))
-    blocks += render_losses(plan.accepted_losses) + render_warnings(plan.warnings)
-    summary = f"{format_count(len(plan.nodes), 'node')} to reboot"
+    blocks += render_losses(plan.accepted_losses) + render_warnings(
+        [*plan.warnings, *plan.unreachable]
+    )
+    action = "power off" if plan.request.options.power_off else "reboot"
+    summary = f"{format_count(len(plan.nodes), 'node')} to {action}"
     if (limit := plan.request.options.max_parallel) > 1:
         summary += f", with up to {limit} workers at a time"
     blocks.append(build_text_block(Segment("Plan: ", "title"), summary))
     if command and plan.nodes:
         blocks.append(build_text_block(Segment("To apply it: ", "title"), command, joined=True))
     return blocks
+
+
+def _describe(node: NodeRebootPlan) -> Row:
+    return (", ".join(node.roles), ", ".join(sorted(node.staying)) or "none")

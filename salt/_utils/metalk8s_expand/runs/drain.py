@@ -75,7 +75,7 @@ class Drain:
     # With an approval, this must be limited to the losses of the plan.
     consent: Consent
     timeout_s: float
-    # How the operator puts the node back into service.
+    # How the operator puts the node back into service, unless it is.
     way_back: Text
     # Returns the Nodes that can serve a volume afterwards.
     list_nodes: Callable[[], Sequence[NodeObject]]
@@ -146,7 +146,8 @@ class Drain:
             evictor.stop()
         self.remaining = evictor.pods
         self.abandoned = [evictor.selected[uid] for uid in evictor.abandoned]
-        self._give_up([get_workload(pod) for pod in self.abandoned if _blocks_replacement(pod)])
+        if not self.departure.returns:
+            self._give_up([get_workload(pod) for pod in self.abandoned if _blocks_replacement(pod)])
         return f"{format_count(len(evictor.selected) - len(self.abandoned), 'Pod')} evicted"
 
     def wait_for_recovery(self, step: StepName = StepName.DRAIN) -> Task[None]:
@@ -222,10 +223,10 @@ class Drain:
         arguments: dict[str, object] = {"accept_loss": self.consent.widen(losses), "plan": None}
         if self.consent.approved is not None:
             arguments["dry_run"] = True
+        way_back = "; or, to put the node back into service with its data: "
         return Hint(
-            "the node stays cordoned, and its host keeps its data; fix the cause and run the same"
-            " command again; or, to keep the node after all: ",
-            self.way_back,
+            "fix the cause and run the same command again",
+            Hint(way_back, self.way_back) if self.way_back else "",
             "; or accept the loss: ",
             (self.build_command or self.run.build_command)(**arguments),
         )
@@ -264,7 +265,9 @@ class Drain:
             reasons = recovery.find_shortages(
                 run.cluster.kube, baselines, run.base_clock, is_leaving, reads_events
             )
-        run.workloads.accept(self.consent.select_accepted(self._build_losses(reasons)))
+        # Every reboot leaves workloads short for a while, so only its plan gives any up.
+        if not self.departure.returns:
+            run.workloads.accept(self.consent.select_accepted(self._build_losses(reasons)))
         self._give_up([owner for owner in reasons if run.workloads.is_given_up(owner)])
         return {owner: reasons[owner] for owner in reasons if not run.workloads.is_given_up(owner)}
 

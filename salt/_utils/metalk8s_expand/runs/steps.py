@@ -41,7 +41,7 @@ class StepName(StrEnum):
     KEY = "key"
     NODE = "node"
     # Rebooting a node, besides some of the above
-    BUDGETS = "budgets"
+    BASELINE = "baseline"
     PATCH = "patch"
     REBOOT = "reboot"
     RECOVER = "recover"

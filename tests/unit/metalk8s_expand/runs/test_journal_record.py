@@ -53,7 +53,13 @@ def test_every_fact_about_a_node_is_stored() -> None:
         unwiped="192.0.2.1",
         departure=journal_record.DepartedHost(("192.0.2.1",)),
         reboot=journal_record.RebootRecord(
-            ("a",), 1.0, "uid", "patch", "boot", {"p": "id"}, {"p": "ns/p"}
+            ("a",),
+            1.0,
+            "uid",
+            "patch",
+            ("power_off",),
+            "boot",
+            journal_record.NodeBaseline({"p": "id"}, {"/srv": "/"}),
         ),
     )
     record = replace(EMPTY, nodes={"w-1": node})

@@ -41,6 +41,8 @@ DATA_SUFFIX = ":data"
 WILL_NOT_RETURN = "loses a Ready Pod"
 # Whoever creates a Pod can write a comma or a glob into its owner's name, to widen the consent.
 _UNSAFE_IN_NAME = re.compile(r"[^A-Za-z0-9._/-]")
+# A CronJob appends the scheduled time to its name, in minutes since 1970. A date is smaller.
+_EXECUTION_SUFFIX = re.compile(r"-(2[5-9]|[3-9][0-9])[0-9]{6}$")
 
 # The node, the name, and what is lost.
 LossKey = tuple[str, str, str]
@@ -48,6 +50,22 @@ LossKey = tuple[str, str, str]
 # The exemptions are those of the Cluster Autoscaler.
 SAFE_TO_EVICT = "cluster-autoscaler.kubernetes.io/safe-to-evict"
 SAFE_VOLUMES = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes"
+# The emptyDirs that MetalK8s's add-ons fill again when they start. Grafana's ``storage`` is not one
+# of them: it holds what users have made.
+ADD_ON_SCRATCH = {
+    "metalk8s-logging/loki": ("tmp", "sc-rules-volume"),
+    "metalk8s-monitoring/alertmanager-prometheus-operator-alertmanager": ("config-out",),
+    "metalk8s-monitoring/oauth2-proxy-alertmanager": ("secrets-volume",),
+    "metalk8s-monitoring/oauth2-proxy-prometheus": ("secrets-volume",),
+    "metalk8s-monitoring/prometheus-adapter": ("tmp",),
+    "metalk8s-monitoring/prometheus-operator-grafana": (
+        "tmp",
+        "search",
+        "sc-dashboard-volume",
+        "sc-datasources-volume",
+    ),
+    "metalk8s-monitoring/prometheus-prometheus-operator-prometheus": ("config-out",),
+}
 INDEX_FAILURES = "batch.kubernetes.io/job-index-failure-count"
 # A host path of one of these types holds no data.
 _DATALESS_TYPES = ("Socket", "CharDevice")
@@ -122,7 +140,9 @@ def format_name(text: str) -> str:
 
 
 def format_scope(workload: Owner) -> str:
-    return format_name(f"{workload.namespace}/{workload.name}")
+    """A consent has to outlast one execution of a CronJob, so it names that and not the Job."""
+    name = _EXECUTION_SUFFIX.sub("", workload.name) if workload.kind == "Job" else workload.name
+    return format_name(f"{workload.namespace}/{name}")
 
 
 def build_loss(code: LossCode, node: str, workload: Owner, what: str, **fields: Any) -> Loss:
@@ -263,7 +283,7 @@ def find_pinned(
     """
     pinned = []
     for volume in volumes:
-        terms = _get_affinity_terms(volume)
+        terms = get_affinity_terms(volume)
         if not _is_bound(volume) or not matches_any_term(node, terms):
             continue
         if not any(
@@ -284,14 +304,14 @@ def infer_deleted_node(name: str, volumes: Iterable[PersistentVolumeObject]) -> 
     """
     labels = {}
     for volume in volumes:
-        for term in _get_affinity_terms(volume):
+        for term in get_affinity_terms(volume):
             for requirement in term.get("matchExpressions") or ():
                 if name in (requirement.get("values") or ()):
                     labels[requirement["key"]] = name
     return {"metadata": {"name": name, "labels": labels}}
 
 
-def _get_affinity_terms(volume: PersistentVolumeObject) -> list[NodeSelectorTerm]:
+def get_affinity_terms(volume: PersistentVolumeObject) -> list[NodeSelectorTerm]:
     affinity = (volume.get("spec") or {}).get("nodeAffinity") or {}
     return (affinity.get("required") or {}).get("nodeSelectorTerms") or []
 
@@ -314,7 +334,7 @@ class Departure:
     managed_volumes: Collection[str] = ()
     # Whether its host is gone. The Pods are then lost already, whatever the operator decides.
     is_dead: bool = False
-    # Whether it only reboots, so that its volumes come back.
+    # Whether it only reboots, so that a Pod can wait for it.
     returns: bool = False
 
     @property
@@ -332,8 +352,15 @@ def is_safe_to_evict(pod: PodObject) -> bool:
     return get_annotations(pod).get(SAFE_TO_EVICT) == "true"
 
 
-def find_pod_losses(node: str, pod: PodObject) -> Iterator[Loss]:
-    """Yield the losses that the Pod's own manifest shows."""
+def ends_by_itself(pod: PodObject) -> bool:
+    return pod["spec"].get("restartPolicy", "Always") != "Always"
+
+
+def find_pod_losses(node: str, pod: PodObject, keeps_host: bool = False) -> Iterator[Loss]:
+    """Yield the losses that the Pod's own manifest shows.
+
+    With ``keeps_host``, its replacement can only run on the same host.
+    """
     if is_safe_to_evict(pod):
         return
     workload = drain_rules.get_workload(pod)
@@ -342,6 +369,7 @@ def find_pod_losses(node: str, pod: PodObject) -> Iterator[Loss]:
         yield build_loss(LossCode.POD, node, workload, "has no controller", flags=flags)
     name = format_scope(workload) + DATA_SUFFIX
     safe = {each.strip() for each in get_annotations(pod).get(SAFE_VOLUMES, "").split(",")}
+    safe.update(ADD_ON_SCRATCH.get(format_scope(workload), ()))
     for volume in pod["spec"].get("volumes") or ():
         empty_dir = volume.get("emptyDir")
         if volume["name"] in safe:
@@ -349,12 +377,12 @@ def find_pod_losses(node: str, pod: PodObject) -> Iterator[Loss]:
         if empty_dir is not None and empty_dir.get("medium") != "Memory":
             what, flags = f"loses emptyDir {volume['name']}", frozenset({"delete_emptydir_data"})
             yield build_loss(LossCode.POD, node, workload, what, name=name, flags=flags)
-        elif _writes_to_host(pod, volume):
+        elif writes_to_host(pod, volume) and not keeps_host:
             what = f"loses hostPath {sanitize(volume['hostPath']['path'])}"
             yield build_loss(LossCode.POD, node, workload, what, name=name)
 
 
-def _writes_to_host(pod: PodObject, volume: PodVolume) -> bool:
+def writes_to_host(pod: PodObject, volume: PodVolume) -> bool:
     if "hostPath" not in volume or volume["hostPath"].get("type") in _DATALESS_TYPES:
         return False
     spec = pod["spec"]

@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import cache, partial
 from typing import NamedTuple, cast
 
+from metalk8s_expand.cluster.nodes.cordon import describe_external_cordon
 from metalk8s_expand.cluster.nodes.health import explain_failure
 from metalk8s_expand.cluster.workloads import drain_rules, loss_rules, owners, placement, recovery
 from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod, Cause
@@ -56,8 +57,8 @@ class Prediction(NamedTuple):
     # By the name of the node.
     losses: dict[str, list[Loss]]
     unschedulable: Sequence[UnschedulablePod]
-    # The Pods whose replacement would preempt another.
-    preemptors: Collection[str]
+    # The Pods whose replacement can only run on the same node, and waits until that is back.
+    staying: Sequence[PodObject]
 
 
 def predict_losses(
@@ -75,8 +76,25 @@ def predict_losses(
 
     explained = {loss.scope for each in losses.values() for loss in each if loss.ends_workload}
     read_owner = cache(partial(owners.read_owner, kube))
-    placed = placement.predict_placement(pods, nodes, kube.list_cached_pods)
-    reasons = {each["pod"]: placement.CAUSES[each["cause"]] for each in placed.unschedulable}
+    returning = {each.name: each for each in departures if each.returns}
+    reasons = {
+        format_pod_name(pod): "only this node can run it"
+        for each in returning.values()
+        for pod in _select_confined(kube, each.node, each.pods, nodes)
+    }
+    moving = [pod for pod in pods if format_pod_name(pod) not in reasons]
+    placed = placement.predict_placement(moving, nodes, kube.list_cached_pods)
+    reasons |= {each["pod"]: placement.CAUSES[each["cause"]] for each in placed.unschedulable}
+    staying = []
+    for pod in filter(drain_rules.will_be_replaced, pods):
+        name, home = format_pod_name(pod), returning.get(pod["spec"]["nodeName"])
+        if not home or name not in reasons or loss_rules.ends_by_itself(pod):
+            continue
+        if obstacle := _explain_no_return(pod, home.node):
+            reasons[name] += f", and {obstacle}"
+        else:
+            del reasons[name]
+            staying.append(pod)
     rejections = _predict_rejections(kube, groups, clock)
     dead = {departure.name for departure in departures if departure.is_dead}
     for pod, origin in [*((pod, pod) for pod in pods), *placed.victims]:
@@ -99,8 +117,41 @@ def predict_losses(
             for each in found
         ]
     unique = {name: list({each.key: each for each in losses[name]}.values()) for name in losses}
-    preemptors = {format_pod_name(origin) for _, origin in placed.victims}
-    return Prediction(unique, placed.unschedulable, preemptors)
+    return Prediction(unique, placed.unschedulable, staying)
+
+
+def _select_confined(
+    kube: Kube, node: NodeObject, pods: Sequence[PodObject], nodes: Sequence[NodeObject]
+) -> list[PodObject]:
+    """Return the Pods that their volumes or their selectors keep off all other nodes."""
+    pods = list(filter(loss_rules.is_at_risk, drain_rules.select_pods_to_evict(pods)))
+    others = [each for each in nodes if get_name(each) != get_name(node)]
+    bound = _read_bound_volumes(kube, {each for pod in pods for each in _list_lasting_claims(pod)})
+    pinned = {each.claim for each in find_pinned(bound.values(), node, others)}
+    return [
+        pod
+        for pod in pods
+        if pinned.intersection(_list_lasting_claims(pod))
+        or not any(placement.selects_node(pod["spec"], other) for other in others)
+    ]
+
+
+def _list_lasting_claims(pod: PodObject) -> list[Claim]:
+    """The claim of an ephemeral volume is deleted with its Pod."""
+    claims = (each.get("persistentVolumeClaim") for each in pod["spec"].get("volumes") or ())
+    return [(pod["metadata"]["namespace"], each["claimName"]) for each in claims if each]
+
+
+def _explain_no_return(pod: PodObject, node: NodeObject) -> str:
+    """Return why the scheduler would not put a Pod back on its node after our uncordon."""
+    if cordoned_by := describe_external_cordon(node):
+        return f"the cordon of {cordoned_by} stays"
+    taints = placement.list_blocking_taints(pod["spec"], node)
+    # Kubernetes sets and removes its own taints with the Node's conditions.
+    is_repelled = any(not taint["key"].startswith("node.kubernetes.io/") for taint in taints)
+    if is_repelled or not placement.selects_node(pod["spec"], node):
+        return "the node's labels or taints no longer admit it"
+    return ""
 
 
 def find_losses(
@@ -115,34 +166,52 @@ def find_losses(
     """
     pods = list(filter(loss_rules.is_at_risk, drain_rules.select_pods_to_evict(departure.pods)))
     node = departure.name
-    losses = [loss for pod in pods for loss in loss_rules.find_pod_losses(node, pod)]
-    for owner, group in drain_rules.group_by_owner(pods).items():
-        if _fails_job(kube, owner, group, other_evictions.get(owner, 0)):
-            losses = _add_failed_job(losses, node, owner, group)
+    confined = set()
     if departure.returns:
-        return losses
+        confined = set(
+            map(format_pod_name, _select_confined(kube, departure.node, pods, list_nodes()))
+        )
+    losses = [
+        loss
+        for pod in pods
+        for loss in loss_rules.find_pod_losses(node, pod, format_pod_name(pod) in confined)
+    ]
+    groups: dict[Owner, list[PodObject]] = {}
+    for pod in pods:
+        groups.setdefault(get_workload(pod), []).append(pod)
+    for owner, group in groups.items():
+        # A Pod that cannot run would never finish.
+        may_finish = not all(map(explain_failure, group))
+        if may_finish and _fails_job(kube, owner, group, other_evictions.get(owner, 0)):
+            losses = _let_finish(losses, node, group, "fails without a retry")
+        elif may_finish and departure.returns and loss_rules.ends_by_itself(group[0]):
+            losses = _let_finish(losses, node, group, "is interrupted")
+        elif departure.returns and drain_rules.tolerates_cordon(group[0]):
+            what = "tolerates the cordon, so it may be killed with the host, and start unchecked"
+            is_safe = all(map(loss_rules.is_safe_to_evict, group))
+            needs_consent = not is_safe or format_pod_name(group[0]) in confined
+            losses.append(build_loss(LossCode.POD, node, owner, what, needs_consent=needs_consent))
     if departure.is_dead:
         losses = [replace(loss, needs_consent=False) for loss in losses]
-    return [*_find_volume_losses(kube, departure, pods, list_nodes), *losses]
+    moving = [pod for pod in pods if format_pod_name(pod) not in confined]
+    return [*_find_volume_losses(kube, departure, moving, list_nodes), *losses]
 
 
 def _fails_job(kube: Kube, owner: Owner, pods: Sequence[PodObject], evicted_count: int) -> bool:
-    # A Pod that cannot run would never finish.
-    if (owner.kind, owner.is_custom) != ("Job", False) or all(map(explain_failure, pods)):
+    if (owner.kind, owner.is_custom) != ("Job", False):
         return False
     return loss_rules.fails_job(owners.read_owner(kube, owner) or {}, pods, evicted_count)
 
 
-def _add_failed_job(
-    losses: Sequence[Loss], node: str, job: Owner, pods: Sequence[PodObject]
+def _let_finish(
+    losses: Sequence[Loss], node: str, pods: Sequence[PodObject], what: str
 ) -> list[Loss]:
-    """A Job that may finish loses none of its files, either."""
+    """Make the drain wait for these Pods of one workload, which then lose no files, either."""
+    job = get_workload(pods[0])
     hint = f"let it finish, with a longer drain_timeout_s, or add accept_loss={format_scope(job)}"
-    wait = BlockedPod(format_pod_name(pods[0]), Cause.JOB, f"its eviction would fail {job}", hint)
+    wait = BlockedPod(format_pod_name(pods[0]), Cause.JOB, f"if it is evicted, {job} {what}", hint)
     is_safe = all(map(loss_rules.is_safe_to_evict, pods))
-    failure = build_loss(
-        LossCode.WORKLOAD, node, job, "fails without a retry", needs_consent=not is_safe
-    )
+    failure = build_loss(LossCode.WORKLOAD, node, job, what, needs_consent=not is_safe)
     return [
         replace(each, wait=wait) if each.subject == failure.subject else each
         for each in [failure, *losses]
@@ -151,7 +220,7 @@ def _add_failed_job(
 
 def _find_earlier_losses(kube: Kube, departure: Departure, clock: Clock) -> list[Loss]:
     """Return the workloads that an unfinished drain of this node has left short of Pods."""
-    disturbance = None if departure.is_dead else load_disturbance(departure.node)
+    disturbance = None if departure.is_dead else load_disturbance(departure.node, departure.returns)
     if disturbance is None:
         return []
     reasons = recovery.find_shortages(kube, disturbance.awaited, clock, reads_events=True)

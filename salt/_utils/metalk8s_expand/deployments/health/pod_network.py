@@ -132,10 +132,11 @@ def _find_condition(node: NodeObject) -> Condition | None:
     return max(found, key=lambda each: str(each.get("lastHeartbeatTime") or ""), default=None)
 
 
+def is_monitor(pod: PodObject) -> bool:
+    is_in_namespace = get_metadata(pod).get("namespace") == releases.MONITOR_NAMESPACE
+    return is_in_namespace and get_labels(pod).get("app") == releases.MONITOR_APP
+
+
 def is_pending_monitor(pod: PodObject) -> bool:
     """Return whether this is a Pod of node-problem-detector that has not started yet."""
-    return (
-        get_metadata(pod).get("namespace") == releases.MONITOR_NAMESPACE
-        and get_labels(pod).get("app") == releases.MONITOR_APP
-        and (pod.get("status") or {}).get("phase") == "Pending"
-    )
+    return is_monitor(pod) and (pod.get("status") or {}).get("phase") == "Pending"

@@ -2,79 +2,58 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
 from typing import ClassVar
 
-from metalk8s_expand.cluster.config.arguments import is_glob
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.etcd import quorum
-from metalk8s_expand.cluster.etcd.client import Etcd
-from metalk8s_expand.cluster.etcd.members import Member, find_by_node
+from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.hosts import boots, duplicates
 from metalk8s_expand.cluster.nodes import cordon, health, roles, termination
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL, is_self_registered
-from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses, get_internal_ip
-from metalk8s_expand.cluster.workloads import staying_pods
-from metalk8s_expand.cluster.workloads.drain_rules import format_pod_name
-from metalk8s_expand.cluster.workloads.loss_rules import Consent, Loss, describe_losses
-from metalk8s_expand.deployments.health import verification
-from metalk8s_expand.operations.reboot.request import RebootRequest
+from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
+from metalk8s_expand.cluster.workloads import drain_rules
+from metalk8s_expand.cluster.workloads.drain_rules import Owner, format_pod_name, get_workload
+from metalk8s_expand.cluster.workloads.loss_rules import Consent, Departure, Loss, describe_losses
+from metalk8s_expand.cluster.workloads.prediction import predict_losses
+from metalk8s_expand.operations.reboot import guards
+from metalk8s_expand.operations.reboot.request import MODES, RebootRequest
+from metalk8s_expand.platform import errors, messages
 from metalk8s_expand.platform.clock import Clock
-from metalk8s_expand.platform.errors import (
-    ConflictError,
-    ExpandError,
-    QuorumError,
-    SettingsError,
-    UnreachableError,
-)
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels, get_name, get_uid
-from metalk8s_expand.platform.messages import (
-    Command,
-    Hint,
-    Problem,
-    Text,
-    build_command,
-    label_with_node,
-    serialize_details,
-    serialize_texts,
-    to_problem,
-)
+from metalk8s_expand.platform.messages import Command, Hint, Problem, build_command, label_with_node
 from metalk8s_expand.platform.salt.master import get_master_node
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
-from metalk8s_expand.runs import leadership
-from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.reader import read_journal
-from metalk8s_expand.runs.journal.record import RebootRecord
+from metalk8s_expand.runs.journal.record import NodeBaseline, RebootRecord
 from metalk8s_expand.runs.plans import BasePlan, Decision, SavedPlan, build_rejection
-from metalk8s_expand.runs.steps import PlannedStep, Step, select_steps
+from metalk8s_expand.runs.steps import PlannedStep, Step, StepName
 from metalk8s_expand.runs.unfinished_removals import Removals, select_open
-
-MemberFinder = Callable[[Sequence[Member]], Member | None]
 
 # After this time without progress, the same command asks for new reboots.
 REQUEST_LIFETIME_S = 24 * 3600
 # The first code that a plan has decides its exit code. Any other is a conflict.
-ERROR_CLASSES: Mapping[str, type[ExpandError]] = {
-    "sls-not-found": SettingsError,
-    "reboot-unsafe": QuorumError,
-    "minion-unreachable": UnreachableError,
+ERROR_CLASSES: Mapping[str, type[errors.ExpandError]] = {
+    "sls-not-found": errors.SettingsError,
+    "bootstrap-node": errors.ConflictError,
+    "reboot-unsafe": errors.QuorumError,
+    "minion-unreachable": errors.UnreachableError,
 }
 
 
 @dataclass
 class NodeRebootPlan:
     node: NodeObject
-    # From an earlier run that has asked the host to reboot.
-    record: RebootRecord | None
-    # Whether that request has had its effect, as far as the minion tells.
+    record: RebootRecord
+    # Whether an earlier run has ended its boot, as far as the minion tells.
     is_rebooted: bool
     # Where the operator's state is. None if there is none.
     saltenv: str | None
-    staying: Sequence[str] = ()
-    steps: Sequence[PlannedStep] = ()
+    # Those of all its Pods, and of each staying Pod by its name.
+    workloads: set[Owner]
+    staying: Mapping[str, Owner]
+    steps: Sequence[Step] = ()
 
     @property
     def name(self) -> str:
@@ -86,7 +65,15 @@ class NodeRebootPlan:
 
     @property
     def may_run_in_parallel(self) -> bool:
-        return not (self.record or {roles.MASTER, roles.ETCD}.intersection(self.roles))
+        return not (self.record.baseline or {roles.MASTER, roles.ETCD}.intersection(self.roles))
+
+    def needs(self, step: StepName) -> bool:
+        if self.is_rebooted:
+            return step in (StepName.REBOOT, StepName.VERIFY, StepName.UNCORDON, StepName.RECOVER)
+        is_recorded = self.record.baseline not in (None, NodeBaseline())
+        return {StepName.BASELINE: not is_recorded, StepName.PATCH: bool(self.saltenv)}.get(
+            step, True
+        )
 
 
 @dataclass
@@ -94,13 +81,15 @@ class RebootPlan(BasePlan):
     request: RebootRequest
     all_nodes: dict[str, NodeObject]
     removals: Removals
-    # The records that still count, including those of other requests.
-    records: dict[str, RebootRecord]
-    members: Sequence[Member] | None = None
-    # In their order.
+    # As the run stores them, including those of other requests.
+    records: dict[str, RebootRecord] = field(default_factory=dict)
+    # The selected nodes that have work left, in their order.
     nodes: list[NodeRebootPlan] = field(default_factory=list)
-    # The selected nodes that an earlier run of the request has finished.
+    # Those that an earlier run of the request has finished.
     done: list[str] = field(default_factory=list)
+    # Those whose minion is silent. They fail the run, but do not hold up the others.
+    unreachable: list[Problem] = field(default_factory=list)
+    members: Sequence[Member] | None = None
     losses: list[Loss] = field(default_factory=list)
     refusals: list[Problem] = field(default_factory=list)
     warnings: list[Problem] = field(default_factory=list)
@@ -110,71 +99,69 @@ class RebootPlan(BasePlan):
     def names(self) -> list[str]:
         return sorted([*self.done, *(node.name for node in self.nodes)])
 
-    @cached_property
-    def etcd_nodes(self) -> list[NodeObject]:
-        """The Nodes through which to reach etcd. Each check still asks etcd for its members."""
-        return [node for node in self.all_nodes.values() if roles.has_role(node, roles.ETCD)]
-
     @property
     def terms(self) -> object:
         return [self.request.key, self.request.options.max_parallel]
 
     @property
-    def consent(self) -> Consent:
-        return Consent(self.request.options.accept_loss)
-
-    @property
     def accepted_losses(self) -> list[Loss]:
-        return self.consent.select_accepted(self.losses)
+        return Consent(self.request.options.accept_loss).select_accepted(self.losses)
 
     @property
-    def rejection(self) -> ExpandError | None:
-        request, refused = self.request, self.consent.select_refused(self.losses)
+    def rejection(self) -> errors.ExpandError | None:
+        request, consent = self.request, Consent(self.request.options.accept_loss)
+        refused = consent.select_refused(self.losses)
         problems = [*self.refusals, *describe_losses(refused)]
         if not problems:
             return None
-        hint = None
-        if not self.refusals:
-            is_reviewed = request.options.dry_run or bool(request.options.plan)
-            command = request.build_command(
-                accept_loss=self.consent.widen(refused), dry_run=is_reviewed
-            )
-            hint = Hint("a reboot ends these Pods for good; to accept that: ", command)
+        is_reviewed = request.options.dry_run or bool(request.options.plan)
+        command = request.build_command(accept_loss=consent.widen(refused), dry_run=is_reviewed)
+        hint = None if self.refusals else Hint("to accept these losses: ", command)
         codes = {problem.code for problem in problems}
-        error = next(
-            (ERROR_CLASSES[each] for each in ERROR_CLASSES if each in codes), ConflictError
-        )
+        classes = (ERROR_CLASSES[code] for code in ERROR_CLASSES if code in codes)
+        error = next(classes, errors.ConflictError)
         return build_rejection(
             request.preview_command, error, str(request.selection), problems, hint
         )
 
     def serialize(self) -> SavedPlan:
+        options, warnings = self.request.options, [*self.warnings, *self.unreachable]
         return {
             "nodes": [
                 {
                     "node": node.name,
                     "roles": list(node.roles),
-                    "steps": [step.as_dict() for step in node.steps],
-                    "staying_pods": list(node.staying),
+                    "steps": [PlannedStep(step, step.purpose).as_dict() for step in node.steps],
+                    "staying_pods": sorted(node.staying),
                 }
                 for node in self.nodes
             ],
-            "sls": self.request.options.sls,
-            "max_parallel": self.request.options.max_parallel,
+            "sls": options.sls,
+            "max_parallel": options.max_parallel,
+            **{mode: getattr(options, mode) for mode in MODES},
             "accepted_losses": [loss.as_dict() for loss in self.accepted_losses],
-            "warnings": serialize_texts(self.warnings),
-            "warning_details": serialize_details(self.warnings),
+            "warnings": messages.serialize_texts(warnings),
+            "warning_details": messages.serialize_details(warnings),
         }
 
     @staticmethod
     def list_decisions(plan: SavedPlan) -> Iterator[Decision]:
         yield Decision("", "the state to apply", str(plan["sls"]))
         yield Decision("", "max_parallel", str(plan["max_parallel"]))
+        yield from (Decision("", mode) for mode in MODES if plan.get(mode))
         for node in plan["nodes"]:
             yield Decision(node["node"], "its reboot", ",".join(node["roles"]))
             for pod in node["staying_pods"]:
                 # The drains of a begun plan move Pods to the later nodes.
                 yield Decision(node["node"], f"stopping {pod}", may_lapse=True, may_arise=True)
+
+    def differences(self, before: SavedPlan, has_begun: bool = False) -> list[Problem]:
+        """A begun plan also covers a command for some of its nodes, and losses that have moved."""
+        if "request" not in before:
+            return super().differences(before)
+        shown = {(each["name"], each["what"]) for each in self.list_shown_losses(before)}
+        moved = [each.as_dict() for each in self.accepted_losses if each.key[1:] in shown]
+        return super().differences({**before, "accepted_losses": moved}, has_begun=True)
 
 
 def plan_reboots(
@@ -184,168 +171,144 @@ def plan_reboots(
     steps: Sequence[Step],
     clock: Clock,
 ) -> RebootPlan:
-    kube = cluster.kube
-    all_nodes = {get_name(node): node for node in kube.nodes()}
-    journal = read_journal(kube)
-    records = _select_current(journal.reboots if journal else {}, all_nodes, clock.now())
-    plan = RebootPlan(request, all_nodes, select_open(journal, all_nodes, settings.nodes), records)
-    selected = list(_select_nodes(cluster, settings, plan))
-    addresses = {get_name(node): get_internal_ip(node) for node in selected}
+    all_nodes = {get_name(node): node for node in cluster.kube.nodes()}
+    journal = read_journal(cluster.kube)
+    plan = RebootPlan(request, all_nodes, select_open(journal, all_nodes, settings.nodes))
+    records = plan.records = _select_current(journal.reboots if journal else {}, plan, clock.now())
+    selected = _select_nodes(cluster, settings, plan, clock.now())
+    addresses = {name: get_internal_ip(all_nodes[name]) for name in selected}
     duplicates.prefetch_machines(cluster, addresses)
-    boot_ids = boots.read_boot_ids(cluster.minions(), addresses)
-    for node in selected:
-        plan.nodes.append(_plan_node(cluster, plan, node, boot_ids.get(get_name(node)), clock))
-        plan.nodes[-1].steps = select_steps(steps, plan.nodes[-1])
-    responsive = {name: addresses[name] for name in boot_ids}
+    current = boots.read_boots(cluster.minions(), addresses)
+    needed = set(current)
+    if request.options.if_needed and not request.options.sls:
+        needed = set(boots.read_needs(cluster.minions(), list(current)))
+    for name in addresses:
+        record, boot = records[name], current.get(name)
+        is_rebooted = bool(record.boot_id) and (not boot or boot[:2] != (record.boot_id, False))
+        if not cordon.is_cordoned(all_nodes[name]):
+            # Whoever has uncordoned it accepts the node as it is.
+            accepted = replace(record, baseline=NodeBaseline(passes_pod_test=False))
+            records[name] = accepted if is_rebooted else replace(record, boot_id="", baseline=None)
+        if not boot and not is_rebooted:
+            ping = Command(f"salt {name} test.ping")
+            reason = Hint("its minion does not run jobs; to test it: ", ping)
+            problems = plan.refusals if request.is_named(name) else plan.unreachable
+            problems.append(label_with_node("minion-unreachable", name, reason))
+        elif name in needed or records[name].baseline:
+            plan.nodes.append(_plan_node(cluster, plan, name, is_rebooted, clock))
+            plan.nodes[-1].steps = [each for each in steps if plan.nodes[-1].needs(each.name)]
+        else:
+            records[name] = replace(record, is_done=True)
+            message = "dnf sees no need for a reboot, so it is left alone"
+            plan.warnings.append(label_with_node("node-not-rebooted", name, message))
+    responsive = {name: addresses[name] for name in current}
     plan.refusals += duplicates.find_duplicates(cluster, responsive).problems
 
     plan.members = cluster.list_members()
     leaders = {member.name for member in plan.members or () if member.is_leader}
+    # A node that is down or drained already comes first, and etcd's leader last.
     plan.nodes.sort(
-        key=lambda each: (
-            # A node that is down or drained already comes first, and etcd's leader last.
-            not each.record,
-            not each.may_run_in_parallel,
-            not cordon.is_cordoned_by_us(each.node),
-            each.name in leaders,
-        )
+        key=lambda n: (not n.record.baseline, not n.may_run_in_parallel, n.name in leaders)
     )
     # The others may only have to wait for a host that is still booting.
     if not any(each.is_rebooted for each in plan.nodes):
         workers = [each for each in plan.nodes if each.may_run_in_parallel]
         for each in [*workers[:1], *(each for each in plan.nodes if not each.may_run_in_parallel)]:
-            plan.refusals += find_cluster_problems(cluster, plan, each.node)
+            plan.refusals += guards.find_cluster_problems(cluster, all_nodes, each.node)
     return plan
 
 
 def _select_current(
-    records: Mapping[str, RebootRecord], nodes: Mapping[str, NodeObject], now: float
+    records: Mapping[str, RebootRecord], plan: RebootPlan, now: float
 ) -> dict[str, RebootRecord]:
-    recent = {
+    """Drop the requests that have expired. Hardware work may take days, and a baseline stays."""
+    nodes = plan.all_nodes
+    records = {name: r for name, r in records.items() if get_uid(nodes.get(name, {})) == r.uid}
+    current = {
         key
-        for each in records.values()
+        for name, each in records.items()
         if now - each.since < REQUEST_LIFETIME_S
+        or (each.baseline and "power_off" in each.modes and cordon.is_cordoned(nodes[name]))
         for key in each.requests
     }
     return {
-        name: each
+        name: replace(each, requests=keys)
         for name, each in records.items()
-        if name in nodes and get_uid(nodes[name]) == each.uid and recent.intersection(each.requests)
+        if (keys := tuple(key for key in each.requests if key in current)) or each.baseline
     }
 
 
 def _select_nodes(
-    cluster: ClusterContext, settings: Settings, plan: RebootPlan
-) -> Iterator[NodeObject]:
-    """Yield the nodes that have work left, and record why the others are left out."""
-    request = plan.request
-    selection = request.selection
-    named = {each for each in selection.nodes or () if not is_glob(each)}
+    cluster: ClusterContext, settings: Settings, plan: RebootPlan, now: float
+) -> Iterator[str]:
+    """Yield the nodes that have work left, each with a record. Say why the others are left out."""
+    request, key, options = plan.request, plan.request.key, plan.request.options
     for name in request.resolve(settings, plan.all_nodes):
-        node, record = plan.all_nodes[name], plan.records.get(name)
-        if reason := _explain_exclusion(cluster, plan, node):
-            (plan.refusals if name in named else plan.warnings).append(reason)
-        elif record and request.key in record.requests and record.is_done:
+        node = plan.all_nodes[name]
+        if reasons := _explain_exclusion(cluster, plan, node):
+            (plan.refusals if request.is_named(name) else plan.warnings).extend(reasons)
+            continue
+        new = RebootRecord((key,), now, get_uid(node), options.sls or "", options.modes)
+        old = plan.records.setdefault(name, new)
+        if key not in old.requests:
+            # Another command finishes a reboot, too, unless it has more to do.
+            is_open = old.requests and old.baseline and old.boot_id and cordon.is_cordoned(node)
+            if is_open and options.sls in (None, old.sls) and not options.power_off:
+                plan.records[name] = replace(old, requests=(*old.requests, key))
+            else:
+                plan.records[name] = replace(new, baseline=old.baseline)
+        if plan.records[name].is_done:
             plan.done.append(name)
-            message = "an earlier run of this command has rebooted it, so it is left out"
+            message = "an earlier run of this command has finished it, so it is left out"
             plan.warnings.append(label_with_node("node-already-rebooted", name, message))
         else:
-            if record and request.key not in record.requests:
-                # Another command finishes a reboot, too, unless it has more to apply.
-                is_held = cordon.is_cordoned_by_us(node) and not record.is_done
-                plan.records[name] = replace(record, requests=(*record.requests, request.key))
-                if not is_held or request.options.sls not in (None, record.sls):
-                    del plan.records[name]
-            yield node
+            yield name
 
 
 def _explain_exclusion(
     cluster: ClusterContext, plan: RebootPlan, node: NodeObject
-) -> Problem | None:
+) -> list[Problem]:
     name = get_name(node)
-    reason: Text
     if roles.has_role(node, roles.BOOTSTRAP) or name == get_master_node(cluster.opts):
         reason = Hint(
-            "it runs this command, so reboot it by hand once no run is active: patch it, run"
-            " reboot there, and when it is back: ",
+            "it runs this command, so drain, patch and reboot it by hand once no run is active;"
+            " then uncordon it, and run: ",
             build_command("health"),
         )
-        return label_with_node("bootstrap-node", name, reason)
+        needs = guards.find_cluster_problems(cluster, plan.all_nodes, node)
+        spare = label_with_node("bootstrap-node-spare", name, "etcd and the API can spare it now")
+        return [label_with_node("bootstrap-node", name, reason), *(needs or [spare])]
     if name in plan.removals:
         reason = Hint("its removal has begun, so it is left out; ", plan.removals[name].advice)
-        return label_with_node("node-leaving", name, reason)
+        return [label_with_node("node-leaving", name, reason)]
     is_joining = cordon.has_claimed_cordon(node) or cordon.awaits_pod_test(node)
     is_held = is_joining and cordon.is_cordoned(node)
     # Without its roles, a master would pass for a worker.
     is_incomplete = not health.is_deployed(node) or is_self_registered(node)
     if is_held or is_incomplete or termination.is_terminating(node):
         reason = Hint("it is not in service, so it is left out; see: ", build_command("status"))
-        return label_with_node("node-not-in-service", name, reason)
-    return None
+        return [label_with_node("node-not-in-service", name, reason)]
+    return []
 
 
 def _plan_node(
-    cluster: ClusterContext, plan: RebootPlan, node: NodeObject, boot_id: str | None, clock: Clock
+    cluster: ClusterContext, plan: RebootPlan, name: str, is_rebooted: bool, clock: Clock
 ) -> NodeRebootPlan:
-    name, sls = get_name(node), plan.request.options.sls
-    record = plan.records.get(name)
+    kube, node, sls = cluster.kube, plan.all_nodes[name], plan.request.options.sls
     saltenvs = ("base", format_saltenv(get_labels(node).get(VERSION_LABEL, "")))
     saltenv = next((each for each in saltenvs if sls and cluster.files.has_sls(sls, each)), None)
-    node_plan = NodeRebootPlan(node, record, bool(record and record.boot_id != boot_id), saltenv)
-    pods = cluster.kube.list_cached_pods(name)
-    if record and node_plan.is_rebooted:
-        plan.losses += staying_pods.find_unrestarted(name, pods, record.containers)
-        pods = []
-        message = "an earlier run has told it to reboot, so this one only finishes that"
-        plan.warnings.append(label_with_node("node-already-rebooted", name, message))
-    elif boot_id is None:
-        reason = Hint(
-            "its minion does not run jobs; to test it: ", Command(f"salt {name} test.ping")
-        )
-        plan.refusals.append(label_with_node("minion-unreachable", name, reason))
     if sls and not saltenv:
         missing = f"the master has no state {sls} in the saltenvs {' and '.join(saltenvs)}"
         if (problem := Problem("sls-not-found", missing)) not in plan.refusals:
             plan.refusals.append(problem)
-    split = staying_pods.split_pods(cluster.kube, node, pods, list(plan.all_nodes.values()), clock)
-    plan.losses += split.losses
-    for problem in staying_pods.find_budget_problems(cluster.kube, split.staying):
-        plan.warnings.append(label_with_node(problem.code, name, Hint("it would wait: ", problem)))
-    node_plan.staying = sorted(map(format_pod_name, split.staying))
-    return node_plan
-
-
-def connect_to_etcd(
-    cluster: ClusterContext, plan: RebootPlan, node: NodeObject
-) -> tuple[Etcd, MemberFinder]:
-    addresses = collect_node_addresses({}, [*plan.etcd_nodes, node])
-    etcd = cluster.connect_etcd(plan.etcd_nodes)
-    if etcd is None:
-        raise QuorumError("no reachable etcd member is known", code="etcd-unreachable")
-    return etcd, lambda members: find_by_node(members, get_name(node), addresses)
-
-
-def find_cluster_problems(
-    cluster: ClusterContext, plan: RebootPlan, node: NodeObject, run: RunContext | None = None
-) -> list[Problem]:
-    """Return why the cluster cannot do without this node.
-
-    With a ``run``, an etcd leader is also asked to step down, and is a problem until it has.
-    """
-    name = get_name(node)
-    etcd, find_member = connect_to_etcd(cluster, plan, node)
-    members = etcd.members()
-    problems = quorum.find_steady_state_problems(members)
-    if member := find_member(members):
-        problems += quorum.find_restart_problems(members, member)
-    if bool(member) != roles.has_role(node, roles.ETCD):
-        mismatch = "an etcd member, but not that role" if member else "the etcd role, but no member"
-        problems.append(to_problem(f"it has {mismatch}"))
-    if roles.has_role(node, roles.MASTER):
-        masters = cluster.kube.nodes(roles.format_label_key(roles.MASTER))
-        others = [each for each in masters if get_name(each) != name and health.is_ready(each)]
-        if not any(verification.serves_as_master(cluster, each) for each in others):
-            problems.append(to_problem("no other API server is ready"))
-    if run and member and member.is_leader and not problems:
-        problems += leadership.request_transfer(run, etcd, members, member, ()).reasons
-    return [label_with_node("reboot-unsafe", name, Hint(problem)) for problem in problems]
+    pods = [] if is_rebooted else drain_rules.select_pods_to_evict(kube.list_cached_pods(name))
+    if is_rebooted:
+        message = "an earlier run has told it to shut down, so this one only finishes that"
+        plan.warnings.append(label_with_node("node-already-rebooted", name, message))
+    others = [each for each in plan.all_nodes.values() if each is not node]
+    prediction = predict_losses(kube, [Departure(node, pods, returns=True)], others, clock)
+    plan.losses += prediction.losses[name]
+    plan.refusals += guards.find_budget_problems(kube, name, prediction.staying)
+    staying = {format_pod_name(pod): get_workload(pod) for pod in prediction.staying}
+    workloads = set(map(get_workload, pods))
+    return NodeRebootPlan(node, plan.records[name], is_rebooted, saltenv, workloads, staying)

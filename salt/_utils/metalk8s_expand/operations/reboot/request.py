@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -30,6 +30,8 @@ from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH, compute_digest
 
 # The journal has a record for each node until the command succeeds.
 MAX_NODES = 500
+# The flags that change what happens to a host.
+MODES = ("if_needed", "power_off")
 
 
 def _parse_sls(name: str, value: object) -> object:
@@ -45,6 +47,13 @@ class RebootOptions(RunOptions):
     accept_loss: str | None = option(None, parse_losses)
     drain_timeout_s: float = option(DRAIN_TIMEOUT_S, parse_timeout)
     max_parallel: int = option(1, partial(parse_count, maximum=MAX_PARALLEL_LIMIT))
+    if_needed: bool = False
+    window_s: float | None = option(None, parse_timeout)
+    power_off: bool = False
+
+    @property
+    def modes(self) -> tuple[str, ...]:
+        return tuple(mode for mode in MODES if getattr(self, mode))
 
 
 @dataclass(frozen=True)
@@ -56,16 +65,25 @@ class RebootRequest:
     def key(self) -> str:
         """Tells a repetition from a new request. Consent and timeouts may change in between."""
         selection = [sorted(self.selection.nodes or ()), sorted(self.selection.profiles or ())]
-        return compute_digest({"nodes": selection, "sls": self.options.sls})[:SHORT_DIGEST_LENGTH]
+        modes = dict.fromkeys(self.options.modes, True)
+        terms = {"nodes": selection, "sls": self.options.sls, **modes}
+        return compute_digest(terms)[:SHORT_DIGEST_LENGTH]
 
     @property
     def preview_command(self) -> Command:
         return self.build_command(dry_run=True, confirm=False)
 
+    def is_named(self, name: str) -> bool:
+        return name in (self.selection.nodes or ())
+
     def build_command(self, **overrides: object) -> Command:
         arguments = self.selection.arguments() | collect_arguments(self.options, **overrides)
         names = [arguments.pop(NODES)] if NODES in arguments else []
         return build_command("reboot_node", *names, **arguments)
+
+    def build_rest(self, names: Sequence[str], **overrides: object) -> Command:
+        rest = RebootRequest(Selection(tuple(names)), self.options)
+        return rest.build_command(confirm=False, **overrides)
 
     def resolve(self, settings: Settings, existing: Collection[str]) -> list[str]:
         """Names and globs select among the ``existing`` Nodes, and profiles among declared ones."""

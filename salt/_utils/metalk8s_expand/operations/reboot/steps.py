@@ -2,52 +2,36 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+import signal
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from typing import NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 from metalk8s_expand.cluster.hosts import boots
-from metalk8s_expand.cluster.nodes import cordon, health, roles
+from metalk8s_expand.cluster.nodes import cordon, health
 from metalk8s_expand.cluster.nodes.heartbeats import HeartbeatWatch, watch_kubelet
-from metalk8s_expand.cluster.workloads import drain_rules, staying_pods
-from metalk8s_expand.cluster.workloads.blocked_pods import Cause
-from metalk8s_expand.cluster.workloads.loss_rules import (
-    Consent,
-    Departure,
-    Loss,
-    LossKey,
-    describe_losses,
-)
+from metalk8s_expand.cluster.workloads import eviction
+from metalk8s_expand.cluster.workloads.drain_rules import format_pod_name
+from metalk8s_expand.cluster.workloads.loss_rules import Consent, Departure
+from metalk8s_expand.cluster.workloads.prediction import PERSISTENT_VOLUMES
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import has_succeeded
-from metalk8s_expand.deployments.health import verification
+from metalk8s_expand.deployments.health import pod_network, verification
+from metalk8s_expand.operations.pod_test.routes import BgpStartup
+from metalk8s_expand.operations.pod_test.runner import PodTest, PodTestImages, is_node_at_fault
 from metalk8s_expand.operations.preflight.next_boot import NextBootCheck
-from metalk8s_expand.operations.reboot.plan import (
-    NodeRebootPlan,
-    RebootPlan,
-    connect_to_etcd,
-    find_cluster_problems,
-)
+from metalk8s_expand.operations.reboot import baseline, guards
+from metalk8s_expand.operations.reboot.plan import NodeRebootPlan, RebootPlan
 from metalk8s_expand.operations.registration import node_registration
-from metalk8s_expand.platform.clock import NEXT_TURN, Pending, Task, Wait, poll_problems, retry
-from metalk8s_expand.platform.errors import (
-    ConflictError,
-    DeadlineError,
-    DeployError,
-    ExpandError,
-    LockedError,
-    PreflightError,
-    QuorumError,
-    StoppedError,
-    UnreachableError,
-)
-from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject, get_taints, get_uid
-from metalk8s_expand.platform.messages import Command, Hint, Problem, to_problem
+from metalk8s_expand.platform import errors
+from metalk8s_expand.platform.clock import Task, Wait, poll_problems, retry
+from metalk8s_expand.platform.kubernetes.objects import get_uid
+from metalk8s_expand.platform.messages import Command, Hint, Problem, label_with_node, to_problem
 from metalk8s_expand.platform.salt import orchestration_result
-from metalk8s_expand.runs import leadership
+from metalk8s_expand.platform.sanitize import sanitize_json
 from metalk8s_expand.runs.drain import POLL_INTERVAL_S, Drain
-from metalk8s_expand.runs.journal.record import RebootRecord
+from metalk8s_expand.runs.journal.record import NodeBaseline
 from metalk8s_expand.runs.operation import Operation
 from metalk8s_expand.runs.orphaned_jobs import JobWatch
 from metalk8s_expand.runs.output.lines import NOTHING_TO_DO
@@ -58,127 +42,118 @@ Result = TypeVar("Result")
 
 # How long a failing check or request is repeated.
 CHECK_TIMEOUT_S = 30.0
-# A minion that still responds after this time is not shutting down.
+# A host that has not begun to shut down after this time is not going to.
 SHUTDOWN_TIMEOUT_S = 120.0
 # A query blocks for seconds if the minion is busy or down.
 MINION_INTERVAL_S = 20.0
+LIST_INHIBITORS = Command("systemd-inhibit --list")
 RETRY_HINT = "fix the cause, and run the same command again"
-
-
-@dataclass(frozen=True)
-class _RebootConsent(Consent):
-    """Every reboot leaves workloads short for a while, so only those in the plan are given up."""
-
-    planned: frozenset[LossKey] = frozenset()
-
-    def covers(self, loss: Loss) -> bool:
-        is_shortage = loss.wait is not None and loss.wait.cause is Cause.REPLICA
-        return super().covers(loss) and (not is_shortage or loss.key in self.planned)
-
-
-class _Claim(NamedTuple):
-    """The workloads and disruption budgets of a node's Pods."""
-
-    of_all_pods: set[str]
-    of_staying_pods: set[str]
-
-    def conflicts_with(self, other: _Claim) -> bool:
-        return bool(
-            self.of_all_pods & other.of_staying_pods or self.of_staying_pods & other.of_all_pods
-        )
 
 
 @dataclass
 class RebootBatch(Operation):
     plan: RebootPlan = field(kw_only=True)
-    # By node in progress.
-    claims: dict[str, _Claim] = field(default_factory=dict)
+    active: dict[str, NodeRebootPlan] = field(default_factory=dict)
     done: list[str] = field(default_factory=list)
+    patched: list[str] = field(default_factory=list)
+    rebooted: list[str] = field(default_factory=list)
 
     @cached_property
     def boot_check(self) -> NextBootCheck:
         return NextBootCheck(self.run.cluster, self.settings, [n.node for n in self.plan.nodes])
+
+    @cached_property
+    def pod_test(self) -> PodTest:
+        images = PodTestImages(self.run.cluster, self.settings)
+        return PodTest(self.run.cluster, images.select, self.run.clock, deletes_leftovers=True)
+
+    @cached_property
+    def volumes(self) -> list[Any]:
+        return self.run.cluster.kube.list_all(PERSISTENT_VOLUMES)
 
 
 class Reboot:
     """The state of one node's reboot. Every step receives it."""
 
     def __init__(self, batch: RebootBatch, plan: NodeRebootPlan) -> None:
-        self.batch, self.plan = batch, plan
+        self.batch, self.plan, self.record = batch, plan, plan.record
         self.run, self.kube, self.name = batch.run, batch.run.cluster.kube, plan.name
         self.options = batch.plan.request.options
-        self.record = plan.record
-        self.new_boot_id = ""
-        # Created early, so that the verification need not wait for another renewal.
+        # As the minion has last reported it.
+        self.boot = boots.Boot("", is_ending=False, is_inhibited=False)
+        # Created before the boot, so that the verification need not wait for another renewal.
         self.kubelet: HeartbeatWatch | None = None
-        self._stays: dict[str, bool] = {}
-        planned = frozenset(loss.key for loss in batch.plan.accepted_losses)
+        consent = Consent(self.options.accept_loss)
+        if self.options.plan:
+            # The drain of another node may have sent an approved workload here.
+            losses = self.run.workloads.accepted.values()
+            consent = consent.limit_to(replace(loss, node=self.name) for loss in losses)
         self.drain = Drain(
             self.run,
             Departure(plan.node, (), returns=True),
-            _RebootConsent(
-                self.options.accept_loss,
-                approved=planned if self.options.plan else None,
-                planned=planned,
-            ),
+            consent,
             self.options.drain_timeout_s,
             Command(f"kubectl uncordon {self.name}"),
-            lambda: (),
-            must_leave=lambda pod: (
-                not (drain_rules.has_finished(pod) or self.select_staying([pod]))
-            ),
+            lambda: list(batch.plan.all_nodes.values()),
         )
 
-    def list_pods(self) -> list[PodObject]:
-        return self.kube.list_node_pods(self.name)
+    @property
+    def is_rebooted(self) -> bool:
+        return self.record.boot_id not in ("", self.boot.id)
 
-    def extend_tolerations(self, is_extended: bool) -> None:
-        pods = staying_pods.select_movable(self.list_pods())
-        with self.run.keep_alive():
-            staying_pods.extend_tolerations(self.kube, pods, is_extended)
+    def save(self, **changes: Any) -> None:
+        self.record = replace(self.record, since=self.run.clock.now(), **changes)
+        self.run.journal.update(self.name, reboot=self.record)
+        self.run.journal.save()
 
-    def select_staying(self, pods: Sequence[PodObject]) -> list[PodObject]:
-        """Each Pod is judged once. The plan's Nodes will do: any Pod can return to this one."""
-        if new := [pod for pod in pods if get_uid(pod) not in self._stays]:
-            nodes = self.batch.plan.all_nodes
-            others = [nodes[name] for name in nodes if name not in self.batch.claims]
-            with self.run.keep_alive():
-                split = staying_pods.split_pods(
-                    self.kube, self.plan.node, new, others, self.run.base_clock
-                )
-            self._stays |= {get_uid(pod): pod in split.staying for pod in new}
-        return [pod for pod in pods if self._stays[get_uid(pod)]]
-
-    def call(self, request: Callable[[], Result | Pending], what: str = "the API") -> Task[Result]:
+    def call(self, request: Callable[[], Result], what: str = "the API") -> Task[Result]:
         """Repeat a request for a while. An API server may be restarting."""
-        wait = Wait(what, CHECK_TIMEOUT_S, node=self.name, hint=RETRY_HINT, error=UnreachableError)
-        return retry(wait, request, self.run.clock)
+
+        def attempt() -> Result:
+            with self.run.keep_alive():
+                return request()
+
+        error = errors.UnreachableError
+        wait = Wait(what, CHECK_TIMEOUT_S, node=self.name, hint=RETRY_HINT, error=error)
+        return retry(wait, attempt, self.run.clock)
 
     def wait(
         self, step: StepName, wait: Wait, find: Callable[[], Sequence[Problem]]
     ) -> Task[float]:
-        def find_unless_stopped() -> Sequence[Problem]:
-            self.run.ensure_not_stopped()
-            return find()
-
         notice = WaitNotice(self.run.progress, self.run.clock, self.name, step)
         wait = replace(wait, interval=POLL_INTERVAL_S, node=self.name, hint=wait.hint or RETRY_HINT)
-        return poll_problems(wait, notice.watch(find_unless_stopped), self.run.clock)
+        return poll_problems(wait, notice.watch(find), self.run.clock)
 
 
 def guard(reboot: Reboot, step: StepName = StepName.GUARD) -> Task[str]:
-    if job := reboot.run.busy.get(reboot.name):
+    run, batch = reboot.run, reboot.batch
+    if job := run.busy.get(reboot.name):
         message = f"a job of an earlier run is still running: {job}"
-        raise LockedError(message, code="earlier-job-running", hint="wait, and repeat the command")
+        hint = "wait, and repeat the command"
+        raise errors.LockedError(message, code="earlier-job-running", hint=hint)
     what = "the rest of the cluster to work without it"
-    wait = Wait(what, CHECK_TIMEOUT_S, error=QuorumError, code="reboot-unsafe")
-    # Its member may have won an election since it handed over.
-    run = reboot.run if step is StepName.REBOOT else None
-    find = partial(
-        find_cluster_problems, reboot.run.cluster, reboot.batch.plan, reboot.plan.node, run
-    )
-    yield from reboot.wait(step, wait, find)
+    wait = Wait(what, CHECK_TIMEOUT_S, error=errors.QuorumError, code="reboot-unsafe")
+    find = partial(guards.find_cluster_problems, run.cluster, batch.plan.all_nodes)
+    # An etcd leader hands over at the last moment, because it could be elected again.
+    mover = None if step is StepName.GUARD else run
+    yield from reboot.wait(step, wait, partial(find, reboot.plan.node, batch.active, mover))
     return "the rest of the cluster works without it"
+
+
+def record_baseline(reboot: Reboot) -> Task[str]:
+    batch, node = reboot.batch, reboot.plan.node
+    found = yield from reboot.call(
+        lambda: baseline.read_baseline(reboot.run.cluster, node, batch.volumes)
+    )
+    passes = None
+    if health.is_ready(node):
+        error = yield from batch.pod_test.test_node(reboot.name, is_optional=True)
+        passes = None if error and not is_node_at_fault(error) else not error
+        if error:
+            note = Hint("it need not pass the Pod test, because before the run ", error.summary)
+            batch.notes.append(label_with_node("probe-skipped", reboot.name, note))
+    reboot.save(baseline=replace(found, passes_pod_test=passes))
+    return "recorded"
 
 
 def cordon_node(reboot: Reboot) -> Task[str]:
@@ -187,176 +162,145 @@ def cordon_node(reboot: Reboot) -> Task[str]:
 
 
 def drain_node(reboot: Reboot) -> Task[str]:
+    drain, kube, name = reboot.drain, reboot.kube, reboot.name
     yield from reboot.call(partial(_ensure_cordoned, reboot))
-    yield from _claim_workloads(reboot)
-    return (yield from reboot.drain.evict())
+    summaries = []
+    if reboot.plan.staying:
+        # They go last: their outage starts with it, and would use up budgets that the others need.
+        drain.must_leave = lambda pod: format_pod_name(pod) not in reboot.plan.staying
+        summaries.append((yield from drain.evict()))
+        drain.must_leave = lambda pod: True
+    summaries.append((yield from drain.evict()))
 
+    def find_volumes() -> list[Problem]:
+        status: Mapping[str, Any] = (kube.node(name) or {}).get("status") or {}
+        return [to_problem("its kubelet still uses a volume")] if status.get("volumesInUse") else []
 
-def _claim_workloads(reboot: Reboot) -> Task[None]:
-    """A Pod that is down with its host looks Ready for a minute, so budgets cannot protect it."""
-    claims = reboot.batch.claims
-
-    def name_claims(pods: Sequence[PodObject]) -> set[str]:
-        budgets = {get_uid(budget) for _, budget in staying_pods.match_budgets(reboot.kube, pods)}
-        return budgets | {str(drain_rules.get_workload(pod)) for pod in pods}
-
-    def read_claim() -> _Claim:
-        pods = staying_pods.select_movable(reboot.list_pods())
-        return _Claim(name_claims(pods), name_claims(reboot.select_staying(pods)))
-
-    claim = yield from reboot.call(read_claim)
-    while any(map(claim.conflicts_with, claims.values())):
-        yield NEXT_TURN
-    if reboot.batch.errors:
-        raise StoppedError("it was not drained, because another node has failed", hint=RETRY_HINT)
-    claims[reboot.name] = claim
-
-
-def wait_for_budgets(reboot: Reboot, step: StepName = StepName.BUDGETS) -> Task[str]:
-    """Wait until the budgets of the Pods that stay let them go down."""
-    run, drain, kube = reboot.run, reboot.drain, reboot.kube
-    if (yield from reboot.call(drain.has_new_pods)):
-        yield from drain.evict()
-
-    def find_problems() -> list[Problem]:
-        pods = staying_pods.select_movable(reboot.list_pods())
-        if problems := staying_pods.find_budget_problems(kube, pods):
-            return problems
-        with run.keep_alive():
-            run.workloads.add_baselines(kube, reboot.name, drain.disturbance, pods, run.base_clock)
-        drain.save()
-        return []
-
-    what = "the disruption budgets of the Pods that stay"
-    yield from reboot.wait(step, Wait(what, drain.timeout_s, code="drain-timeout"), find_problems)
-    return "their budgets allow it"
+    # A volume can only move once the kubelet has reported it unmounted. A DaemonSet's never is.
+    with suppress(errors.DeadlineError):
+        yield from reboot.wait(StepName.DRAIN, Wait("its volumes", CHECK_TIMEOUT_S), find_volumes)
+    return ", then ".join(summaries)
 
 
 def apply_state(reboot: Reboot) -> Task[str]:
     run, name, sls = reboot.run, reboot.name, reboot.options.sls
-    # The state may restart etcd or the API server.
-    yield from guard(reboot, StepName.PATCH)
-    run.ensure_step_can_start(StepName.PATCH)
-    minions = run.cluster.minions(resends=False)
+    yield from _wait_for_host(reboot, StepName.PATCH)
+    yield from _prepare_shutdown(reboot, StepName.PATCH)
+    # The state may reboot the host itself. That counts, unless the host is to be powered off.
+    old_id = reboot.boot.id
+    reboot.save(boot_id="" if reboot.options.power_off else old_id)
     arguments = [sls, {"__kwarg__": True, "saltenv": reboot.plan.saltenv}]
-    job, returns = minions.send_job([name], "state.sls", arguments, POLL_INTERVAL_S)
-    reboot.batch.jobs[name, StepName.PATCH] = job
     watch, query_at = JobWatch(run), run.clock.monotonic() + MINION_INTERVAL_S
-
-    def attempt() -> Pending | None:
-        nonlocal query_at
-        has_ended = False
-        if run.clock.monotonic() >= query_at:
-            has_ended = not watch.query([name]) and not watch.unresponsive
-            query_at = run.clock.monotonic() + MINION_INTERVAL_S
-        returns.update(minions.read_returns(job))
-        return (
-            None if returns or has_ended else Pending([to_problem(f"job {job} has not returned")])
-        )
-
-    timeout_s = reboot.batch.settings.deploy_timeout
-    wait = Wait(f"the state {sls}", timeout_s, POLL_INTERVAL_S, name, RETRY_HINT)
-    yield from retry(wait, attempt, run.clock)
-    if not has_succeeded(result := returns.get(name)):
-        failures = list(orchestration_result.find_minion_failures({name: result}))
-        raise DeployError(
-            f"the state {sls} has failed, so the host was not rebooted",
-            code="sls-failed",
-            problems=orchestration_result.truncate_failures(failures),
-            hint=RETRY_HINT,
-        )
-    return f"{sls} applied"
-
-
-def check_next_boot(reboot: Reboot) -> Task[str]:
-    def check() -> tuple[list[Problem], list[Problem]]:
-        with reboot.run.keep_alive():
-            return reboot.batch.boot_check.run(reboot.name)
-
-    failures, unknowns = yield from reboot.call(check, "the facts of its host")
-    reboot.batch.notes += unknowns
-    if failures:
-        message = "its kubelet may not work after a reboot, so the host was not rebooted"
-        raise PreflightError(message, problems=failures, hint=RETRY_HINT)
-    return "the kubelet will start again"
-
-
-def transfer_leadership(reboot: Reboot) -> Task[str]:
-    connect = partial(connect_to_etcd, reboot.run.cluster, reboot.batch.plan, reboot.plan.node)
-    etcd, find_member = yield from reboot.call(connect)
-    return (yield from leadership.hand_over(reboot.run, reboot.name, etcd, find_member))
-
-
-def reboot_host(reboot: Reboot) -> Task[str]:
-    run, name = reboot.run, reboot.name
-    reboot.kubelet = yield from reboot.call(partial(watch_kubelet, reboot.kube, name))
-    output = "" if reboot.plan.is_rebooted else (yield from _request_reboot(reboot))
-    assert reboot.record
-    old_id, started = reboot.record.boot_id, run.clock.monotonic()
-    query_at = started if output else started + MINION_INTERVAL_S
 
     def find_problems() -> list[Problem]:
         nonlocal query_at
-        # A kubelet that has started shows when it is worth asking the minion.
-        is_reported = health.get_boot_id(reboot.kube.node(name) or {}) != old_id
-        if is_reported or run.clock.monotonic() >= query_at:
-            with run.keep_alive():
-                boot_id = boots.read_boot_ids(run.cluster.minions(), [name]).get(name)
-            query_at = run.clock.monotonic() + MINION_INTERVAL_S
-            if boot_id not in (None, old_id):
-                reboot.new_boot_id = str(boot_id)
+        if job.read_first_returns():
+            return []
+        if run.clock.monotonic() >= query_at:
+            if not watch.query([name]) and not watch.unresponsive:
                 return []
-            if boot_id and run.clock.monotonic() > started + SHUTDOWN_TIMEOUT_S:
-                reboot.extend_tolerations(False)
-                message = f"the host has not rebooted: {output or 'its minion gave no reason'}"
-                raise DeployError(message, code="reboot-failed", hint=RETRY_HINT, retry=False)
-        return [to_problem("its minion has not responded since a new boot")]
+            query_at = run.clock.monotonic() + MINION_INTERVAL_S
+        return [_explain_silence(reboot) if watch.unresponsive else to_problem("it is running")]
 
-    hint = "look at the host's console and at its salt-minion, and run the same command again"
-    wait = Wait("the host to boot", reboot.batch.settings.deploy_timeout, code="boot-timeout")
-    yield from reboot.wait(StepName.REBOOT, replace(wait, hint=hint), find_problems)
-    return f"new boot ID {reboot.new_boot_id}"
+    minions = run.cluster.minions(resends=False)
+    with closing(minions.start_job([name], "state.sls", arguments)) as job:
+        reboot.batch.jobs[name, StepName.PATCH] = job.get_id()
+        wait = Wait(f"the state {sls}", reboot.batch.settings.deploy_timeout)
+        try:
+            yield from reboot.wait(StepName.PATCH, wait, find_problems)
+        except errors.DeadlineError:
+            # A reset that ends a hanging state is not that state's reboot.
+            reboot.save(boot_id=reboot.record.boot_id if watch.unresponsive else "")
+            raise
+        if not has_succeeded(job.read_first_returns().get(name)):
+            yield from _wait_for_host(reboot, StepName.PATCH)
+        result = sanitize_json(job.read_first_returns().get(name))
+    is_cut_short = reboot.boot.id != old_id and (result is None or _was_terminated(result))
+    if not is_cut_short and not has_succeeded(result):
+        reboot.save(boot_id="")
+        failures = list(orchestration_result.find_minion_failures({name: result}))
+        problems = orchestration_result.truncate_failures(failures)
+        message = f"the state {sls} has failed"
+        raise errors.DeployError(message, code="sls-failed", problems=problems, hint=RETRY_HINT)
+    reboot.batch.patched.append(name)
+    return f"{sls} applied until the host rebooted" if is_cut_short else f"{sls} applied"
 
 
-def _request_reboot(reboot: Reboot) -> Task[str]:
-    """The operator's state may have taken long, so every condition is checked again."""
-    run, name, node = reboot.run, reboot.name, reboot.plan.node
+def _was_terminated(result: object) -> bool:
+    """Return whether states have failed, but only as those do that a shutdown ends."""
+    states = result.values() if isinstance(result, dict) else ()
+    failed = [each for each in states if isinstance(each, dict) and each.get("result") is False]
+    codes = {(each.get("changes") or {}).get("retcode") for each in failed}
+    return bool(codes) and codes <= {-signal.SIGTERM, 128 + signal.SIGTERM}
 
-    def read_boot_id() -> str | Pending:
-        boot_id = boots.read_boot_ids(run.cluster.minions(), [name]).get(name)
-        return boot_id or Pending([to_problem("its minion does not respond")])
 
-    earlier = reboot.record
-    boot_id = earlier.boot_id if earlier else (yield from reboot.call(read_boot_id, "its boot ID"))
-    yield from wait_for_budgets(reboot, StepName.REBOOT)
-    pods = yield from reboot.call(reboot.list_pods)
-    reboot.record = RebootRecord(
-        earlier.requests if earlier else (reboot.batch.plan.request.key,),
-        run.clock.now(),
-        get_uid(node),
-        reboot.options.sls or (earlier.sls if earlier else ""),
-        boot_id,
-        staying_pods.identify_containers(pods),
-        staying_pods.name_pods_at_risk(name, pods),
-    )
-    run.journal.update(name, reboot=reboot.record)
-    run.journal.save()
-    try:
-        yield from reboot.call(partial(reboot.extend_tolerations, True))
-        yield from reboot.call(partial(_ensure_cordoned, reboot))
-        yield from guard(reboot, StepName.REBOOT)
-        run.ensure_step_can_start(StepName.REBOOT)
-    except ExpandError:
-        with suppress(ExpandError):
-            reboot.extend_tolerations(False)
-        raise
-    return boots.request_reboot(run.cluster.minions(resends=False), name, boot_id)
+def check_next_boot(reboot: Reboot) -> Task[str]:
+    # The state may have left a timer that reboots the host during the first attempt.
+    for tolerated in ([errors.UnreachableError], []):
+        yield from _wait_for_host(reboot, StepName.PREFLIGHT)
+        if reboot.is_rebooted:
+            return NOTHING_TO_DO
+        with suppress(*tolerated):
+            failures, unknowns = yield from reboot.call(
+                lambda: reboot.batch.boot_check.run(reboot.name), "the facts of its host"
+            )
+            break
+    reboot.batch.notes += unknowns
+    if failures:
+        message = "its kubelet may not work after a reboot, so the host was not rebooted"
+        raise errors.PreflightError(message, problems=failures, hint=RETRY_HINT)
+    return "the kubelet will start again"
+
+
+def reboot_host(reboot: Reboot) -> Task[str]:
+    run, name, options = reboot.run, reboot.name, reboot.options
+    reason, output = "the host had begun to shut down", ""
+    patched = "patched and " if options.sls else ""
+    reboot.kubelet = yield from reboot.call(partial(watch_kubelet, reboot.kube, name))
+    yield from _wait_for_host(reboot, StepName.REBOOT)
+    if not (reboot.is_rebooted or reboot.plan.is_rebooted):
+        if options.if_needed:
+            ask = partial(boots.read_needs, run.cluster.minions(), [name])
+            if not (reason := (yield from reboot.call(ask)).get(name, "")):
+                note = f"it was {patched}not rebooted: dnf sees no need"
+                reboot.batch.notes.append(label_with_node("node-not-rebooted", name, note))
+                return "no reboot is needed"
+        reboot.save(boot_id=reboot.boot.id)
+        minions = run.cluster.minions(resends=False)
+        output = boots.INHIBITED
+        while output == boots.INHIBITED and not reboot.is_rebooted:
+            yield from _prepare_shutdown(reboot, StepName.REBOOT)
+            output = boots.request_shutdown(minions, name, reboot.boot, options.power_off)
+            if output == boots.INHIBITED:
+                yield from _wait_for_host(reboot, StepName.REBOOT)
+        message = "powering the host off; the run goes on once you have started it again"
+        run.progress(name, StepName.REBOOT, message if options.power_off else "rebooting the host")
+        with reboot.batch.attempt(f"the eviction of the network monitor of {name}"):
+            _evict_monitor(reboot)
+        yield from _wait_for_host(reboot, StepName.REBOOT, is_told=True)
+    if not reboot.is_rebooted:
+        message = f"the host has not rebooted: {output or 'its minion gave no reason'}"
+        raise errors.DeployError(message, code="reboot-failed", hint=RETRY_HINT)
+    reboot.batch.rebooted.append(name)
+    if options.if_needed:
+        note = f"it was {patched}rebooted: {reason}"
+        reboot.batch.notes.append(label_with_node("node-rebooted", name, note))
+    return "host is back"
+
+
+def _prepare_shutdown(reboot: Reboot, step: StepName) -> Task[None]:
+    """An earlier step may have taken long, so every condition is checked again."""
+    if (yield from reboot.call(reboot.drain.has_new_pods)):
+        yield from reboot.drain.evict()
+    yield from reboot.call(partial(_ensure_cordoned, reboot))
+    yield from guard(reboot, step)
+    reboot.run.ensure_step_can_start(step)
 
 
 def _ensure_cordoned(reboot: Reboot) -> None:
     node = reboot.kube.node(reboot.name) or {}
     if not cordon.is_cordoned(node) or get_uid(node) != get_uid(reboot.plan.node):
-        raise ConflictError(
+        raise errors.ConflictError(
             "its Node was uncordoned or deleted, so the host was not rebooted",
             code="reboot-called-off",
             hint=Hint("to reboot it after all: ", reboot.run.build_command()),
@@ -364,59 +308,98 @@ def _ensure_cordoned(reboot: Reboot) -> None:
         )
 
 
-def verify_node(reboot: Reboot) -> Task[str]:
-    run, name, drain = reboot.run, reboot.name, reboot.drain
-    down: list[Loss] = []
+def _evict_monitor(reboot: Reboot) -> None:
+    """It counts as a dead peer until its Node is not Ready, which matters if half are down."""
+    ready = health.list_ready_names(reboot.batch.plan.all_nodes.values())
+    if 2 * reboot.options.max_parallel >= len(ready):
+        for pod in filter(pod_network.is_monitor, reboot.kube.list_cached_pods(reboot.name)):
+            eviction.evict(reboot.kube, pod)
+
+
+def _wait_for_host(reboot: Reboot, step: StepName, is_told: bool = False) -> Task[float]:
+    """Wait until the host is up, and nothing on it is starting or blocking a shutdown."""
+    run, name = reboot.run, reboot.name
+    started = run.clock.monotonic()
+    query_at = started + MINION_INTERVAL_S * is_told
+    problems = [to_problem("the host is shutting down")]
 
     def find_problems() -> list[Problem]:
-        nonlocal down
-        assert reboot.record
-        down = []
-        node: NodeObject = reboot.kube.node(name) or {}
-        if health.get_boot_id(node) != reboot.new_boot_id:
-            return [
-                Problem("node-not-ready", "its kubelet has not reported since the reboot", name)
-            ]
-        scope = verification.AFTER_REBOOT
-        if problems := verification.find_node_problems(run.cluster, name, scope, reboot.kubelet):
+        nonlocal query_at, problems
+        # A kubelet that has started shows when it is worth asking the minion.
+        known = ("", reboot.record.boot_id, reboot.boot.id)
+        is_known = health.get_boot_id(reboot.kube.node(name) or {}) in known
+        if is_known and run.clock.monotonic() < query_at:
             return problems
-        if any(taint["key"] in staying_pods.OUTAGE_TAINTS for taint in get_taints(node)):
-            return [to_problem("its Node still has the taint of its outage")]
-        pods = reboot.list_pods()
-        losses = staying_pods.find_unrestarted(name, pods, reboot.record.containers)
-        down = [loss for loss in losses if not drain.consent.covers(loss)]
-        return describe_losses(down)
+        with run.keep_alive():
+            boot = boots.read_boots(run.cluster.minions(), [name]).get(name)
+        query_at = run.clock.monotonic() + MINION_INTERVAL_S
+        reboot.boot = boot or reboot.boot
+        if not boot:
+            problems = [_explain_silence(reboot)]
+        elif boot.is_ending:
+            problems = [to_problem("the host is shutting down")]
+        elif reboot.is_rebooted:
+            problems = []
+        elif boot.is_inhibited:
+            reason = "a program blocks its shutdown; to see which, run there: "
+            problems = [Problem("shutdown-inhibited", Hint(reason, LIST_INHIBITORS))]
+        else:
+            is_early = is_told and run.clock.monotonic() < started + SHUTDOWN_TIMEOUT_S
+            problems = [to_problem("the host has not begun to shut down")] if is_early else []
+        return problems
+
+    hint = "look at the host's console and at its salt-minion, and run the same command again"
+    wait = Wait("the host", reboot.batch.settings.deploy_timeout, hint=hint, code="boot-timeout")
+    return reboot.wait(step, wait, find_problems)
+
+
+def _explain_silence(reboot: Reboot) -> Problem:
+    if health.is_ready(reboot.kube.node(reboot.name) or {}):
+        return Problem("minion-unreachable", "its minion does not respond")
+    return Problem("host-down", "the host is down: neither its minion nor its kubelet responds")
+
+
+def verify_node(reboot: Reboot) -> Task[str]:
+    run, name, pod_test = reboot.run, reboot.name, reboot.batch.pod_test
+    before = reboot.record.baseline or NodeBaseline()
+    scope = verification.AFTER_REBOOT
+    bgp = BgpStartup(reboot.kube, run.clock, pod_test.routes, name, has_failed=lambda peer: False)
+
+    def find_faults() -> Sequence[Problem]:
+        if health.get_boot_id(reboot.kube.node(name) or {}) != reboot.boot.id:
+            return [Problem("node-not-ready", "its kubelet has not reported this boot", name)]
+        return verification.find_node_problems(run.cluster, name, scope, reboot.kubelet)
+
+    def find_regressions() -> Sequence[Problem]:
+        with run.keep_alive():
+            return list(baseline.find_regressions(run.cluster, name, before, reboot.is_rebooted))
 
     wait = Wait(
-        "the node and its Pods to work again",
-        drain.timeout_s,
-        hint=lambda found: (
-            drain.advise(down) or verification.choose_hint(name, found) or RETRY_HINT
-        ),
+        "the node to work as before",
+        reboot.options.drain_timeout_s,
+        hint=lambda found: verification.choose_hint(name, found) or RETRY_HINT,
         log=verification.LOG_LOCATION,
-        error=DeployError,
+        error=errors.DeployError,
         code="node-unhealthy",
     )
-    yield from reboot.wait(StepName.VERIFY, wait, find_problems)
-    yield from reboot.call(partial(reboot.extend_tolerations, False))
-    _report_lost_pods(reboot, (yield from reboot.call(reboot.list_pods)))
-    return "healthy"
-
-
-def _report_lost_pods(reboot: Reboot, pods: Sequence[PodObject]) -> None:
-    """Nothing brings them back, so this only stops one run, before more nodes lose theirs."""
-    record = reboot.record
-    assert record
-    kept = {get_uid(pod) for pod in pods if (pod.get("status") or {}).get("phase") != "Failed"}
-    reboot.record = replace(record, pods_at_risk={})
-    if lost := [name for uid, name in record.pods_at_risk.items() if uid not in kept]:
-        reboot.run.journal.update(reboot.name, reboot=reboot.record)
-        raise DeployError(
-            "Pods that were to stay have been deleted or have failed, with any data in them",
-            code="staying-pods-lost",
-            problems=[to_problem(f"Pod {name}") for name in lost],
-            hint="find out why in their events; then run the same command again to go on",
-        )
+    accept = Hint("; or, to accept the node as it is, first run: ", reboot.drain.way_back)
+    # A peer may go down during the first test, such as another node of this run.
+    for is_last in (False, True):
+        yield from reboot.wait(StepName.VERIFY, wait, lambda: find_faults() or bgp.explain_wait())
+        if before.passes_pod_test is False:
+            break
+        error = yield from pod_test.test_node(name, is_optional=not before.passes_pod_test)
+        # CoreDNS may be waiting for this node.
+        is_required = before.passes_pod_test and name not in pod_test.blocked_by_dns
+        if not error or not (is_node_at_fault(error) or is_required):
+            break
+        if is_last:
+            hint = Hint(error.hint or RETRY_HINT, accept)
+            raise type(error)(error.message, code=error.code, problems=error.problems, hint=hint)
+        pod_test.start_new_round()
+    wait = replace(wait, hint=Hint(RETRY_HINT, accept))
+    yield from reboot.wait(StepName.VERIFY, wait, lambda: find_faults() or find_regressions())
+    return "works as before"
 
 
 def uncordon_node(reboot: Reboot) -> Task[str]:
@@ -425,56 +408,27 @@ def uncordon_node(reboot: Reboot) -> Task[str]:
 
 
 def wait_for_workloads(reboot: Reboot) -> Task[str]:
-    """This follows the uncordon, because an evicted Pod may find no other node after all."""
-    run, name, drain = reboot.run, reboot.name, reboot.drain
-    drain.must_leave = lambda pod: False
-    try:
-        yield from drain.wait_for_recovery(StepName.RECOVER)
-    except DeadlineError:
-        with suppress(UnreachableError):
-            node_registration.cordon(reboot.kube, name, keeps_drain=True)
-        raise
-    yield from reboot.call(partial(drain.save, is_finished=True))
+    """This follows the uncordon, which the staying Pods wait for."""
+    reboot.drain.must_leave, reboot.drain.way_back = lambda pod: False, ""
+    yield from reboot.drain.wait_for_recovery(StepName.RECOVER)
+    yield from reboot.call(partial(reboot.drain.save, is_finished=True))
     # It may have been cordoned or down in the plan, and can now take the Pods of the next node.
-    if node := (yield from reboot.call(partial(reboot.kube.node, name))):
-        reboot.batch.plan.all_nodes[name] = node
-    assert reboot.record
-    done = replace(reboot.record, since=run.clock.now(), containers={}, is_done=True)
-    run.journal.update(name, reboot=done)
-    run.journal.save()
+    if node := (yield from reboot.call(partial(reboot.kube.node, reboot.name))):
+        reboot.batch.plan.all_nodes[reboot.name] = node
+    reboot.save(baseline=None, is_done=True)
     return "the disturbed workloads are Ready"
 
 
-def _before_reboot(
-    name: StepName,
-    run: Callable[[Reboot], Task[str]],
-    action: str,
-    applies: Callable[[NodeRebootPlan], object] = lambda node: True,
-) -> Step:
-    return Step(name, action, run, lambda n: action if applies(n) and not n.is_rebooted else None)
-
-
-def _always(name: StepName, run: Callable[[Reboot], Task[str]], action: str) -> Step:
-    return Step(name, action, run, lambda node: action)
-
-
+# ``NodeRebootPlan.needs`` has their conditions.
 REBOOT_STEPS = (
-    _before_reboot(StepName.GUARD, guard, "check that etcd and the API work without the node"),
-    _before_reboot(StepName.CORDON, cordon_node, "cordon the Node"),
-    _before_reboot(StepName.DRAIN, drain_node, "evict the Pods that can move without a loss"),
-    _before_reboot(
-        StepName.BUDGETS, wait_for_budgets, "wait for the budgets of the Pods that stay"
-    ),
-    _before_reboot(StepName.PATCH, apply_state, "apply the state in sls", lambda n: n.saltenv),
-    _before_reboot(StepName.PREFLIGHT, check_next_boot, "check that the kubelet will start again"),
-    _before_reboot(
-        StepName.LEADERSHIP,
-        transfer_leadership,
-        "hand over etcd's leadership, if it leads",
-        lambda node: roles.ETCD in node.roles,
-    ),
-    _always(StepName.REBOOT, reboot_host, "reboot the host once, and wait for a new boot ID"),
-    _always(StepName.VERIFY, verify_node, "wait until the node and the Pods on it work"),
-    _always(StepName.UNCORDON, uncordon_node, "uncordon the Node, unless the cordon is not ours"),
-    _always(StepName.RECOVER, wait_for_workloads, "wait until the disturbed workloads are Ready"),
+    Step(StepName.GUARD, "check that the cluster works without the node", guard),
+    Step(StepName.BASELINE, "record the node's own Pods, volumes and Pod test", record_baseline),
+    Step(StepName.CORDON, "cordon the Node", cordon_node),
+    Step(StepName.DRAIN, "evict the Pods, and the staying ones last", drain_node),
+    Step(StepName.PATCH, "apply the state in sls", apply_state),
+    Step(StepName.PREFLIGHT, "check that the kubelet will start again", check_next_boot),
+    Step(StepName.REBOOT, "let an etcd leader hand over, and reboot the host once", reboot_host),
+    Step(StepName.VERIFY, "wait until what worked before works again", verify_node),
+    Step(StepName.UNCORDON, "uncordon the Node, unless the cordon is not ours", uncordon_node),
+    Step(StepName.RECOVER, "wait until the evicted workloads are Ready", wait_for_workloads),
 )

@@ -213,14 +213,14 @@ def release_from_deployment(kube: Kube, name: str, annotations: Collection[str])
     retry_on_conflict(attempt, _limit_attempts(name))
 
 
-def cordon(kube: Kube, name: str, keeps_drain: bool = False) -> bool:
+def cordon(kube: Kube, name: str) -> bool:
     """Return whether the Node was schedulable. An existing cordon keeps its owner."""
 
     def attempt() -> bool:
         node_obj = kube.node(name)
         if node_obj is None or is_cordoned(node_obj):
             return False
-        annotations = {CORDON_ANNOTATION: "true", **_end_drain(keeps_drain)}
+        annotations = {CORDON_ANNOTATION: "true", **_end_drain()}
         metadata = {**_build_preconditions(node_obj), "annotations": annotations}
         patch = {"metadata": metadata, "spec": {"unschedulable": True}}
         ensure_node_exists(kube.merge_patch_node(name, patch), name)
@@ -229,7 +229,7 @@ def cordon(kube: Kube, name: str, keeps_drain: bool = False) -> bool:
     return retry_on_conflict(attempt, _limit_attempts(name))
 
 
-def _end_drain(keeps_drain: bool) -> dict[str, None]:
+def _end_drain(keeps_drain: bool = False) -> dict[str, None]:
     """The record of a drain that has ended or was called off must not apply again."""
     return {} if keeps_drain else {DISTURBANCE_ANNOTATION: None}
 

@@ -288,13 +288,16 @@ class Minions:
         )
         return dict(sanitize_json(returns))
 
+    def start_job(self, minions: Sequence[str], function: str, arguments: Sequence[Any]) -> OpenJob:
+        """The returns come from the event bus, so they need no job cache. Close the job."""
+        publish = partial(self._open_job, minions, function, arguments, RESPONSE_TIMEOUT_S)
+        return self._publish(minions, publish)
+
     def send_job(
         self, minions: Sequence[str], function: str, arguments: Sequence[Any], timeout_s: float
     ) -> tuple[str, dict[str, Any]]:
         """Return a new job's ID and its results so far. ``read_returns`` finds the later ones."""
-
-        publish = partial(self._open_job, minions, function, arguments, RESPONSE_TIMEOUT_S)
-        with closing(self._publish(minions, publish)) as job:
+        with closing(self.start_job(minions, function, arguments)) as job:
 
             def check_returns() -> Pending | None:
                 return None if len(job.read_first_returns()) == len(minions) else Pending(())

@@ -126,23 +126,35 @@ class DepartedHost:
 
 
 @dataclass(frozen=True)
-class RebootRecord:
-    """A host that was told to reboot, by a request that has not succeeded yet."""
+class NodeBaseline:
+    """What worked on a node before a reboot changed anything."""
 
-    # That request, and any other that has taken over. None of them reboots it again.
+    # The ID of a container of each Ready Pod that a drain leaves, by its DaemonSet or static Pod.
+    pods: Mapping[str, str] = field(default_factory=dict)
+    # The file system behind each local volume, by its path.
+    volumes: Mapping[str, str] = field(default_factory=dict)
+    # Whether it has passed the Pod test. None if that was inconclusive.
+    passes_pod_test: bool | None = None
+
+
+@dataclass(frozen=True)
+class RebootRecord:
+    """One node of a request to reboot that has not succeeded yet."""
+
+    # That request, and any other for which the work counts. None of them reboots the node again.
     requests: tuple[str, ...]
-    # When it was told, or else verified, in seconds since the epoch.
+    # When the record last changed, in seconds since the epoch.
     since: float
     # The UID of its Node.
     uid: str
-    # The state that was applied before, if any.
+    # The request's state, if it has one.
     sls: str
-    # The boot that was to end.
-    boot_id: str
-    # From ``staying_pods.identify_containers``, until the node is done.
-    containers: Mapping[str, str]
-    # The names of the Pods whose deletion would be a loss, by UID, until the node is verified.
-    pods_at_risk: Mapping[str, str]
+    # The flags of the request that are set, such as ``power_off``.
+    modes: tuple[str, ...] = ()
+    # The boot that is to end. Empty until the host may have been told to shut down.
+    boot_id: str = ""
+    # Only while the node is in progress.
+    baseline: NodeBaseline | None = None
     is_done: bool = False
 
 
@@ -374,6 +386,9 @@ def _migrate(fields: dict[str, Any]) -> None:
             name: vars(DepartedHost((unwiped[name],) if name in unwiped else ()))
             for name in dismantled
         }
+    for entry in fields.get("reboots", {}).values():
+        # 0.7.0 took no baseline.
+        entry.setdefault("baseline", None if entry["is_done"] else vars(NodeBaseline()))
 
 
 def _parse_fields(fields: Mapping[str, Any]) -> JournalRecord:
@@ -424,11 +439,17 @@ def _parse_departure(fields: Mapping[str, Any]) -> DepartedHost:
 
 def _parse_reboot(fields: Mapping[str, Any]) -> RebootRecord:
     texts = {key: str(fields[key]) for key in ("uid", "sls", "boot_id")}
+    stored = fields["baseline"]
+    baseline = stored and NodeBaseline(
+        {str(key): str(value) for key, value in stored["pods"].items()},
+        {str(key): str(value) for key, value in stored["volumes"].items()},
+        stored["passes_pod_test"],
+    )
     return RebootRecord(
         requests=tuple(map(str, fields["requests"])),
-        pods_at_risk={**fields["pods_at_risk"]},
+        modes=tuple(map(str, fields.get("modes", ()))),
         since=parse_timestamp(fields["since"]),
-        containers={**fields["containers"]},
+        baseline=baseline or None,
         is_done=fields["is_done"] is True,
         **texts,
     )

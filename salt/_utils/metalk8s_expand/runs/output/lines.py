@@ -68,7 +68,6 @@ START_MESSAGES: Mapping[str, str] = {
     StepName.OUT_OF_SERVICE: "releasing its Pods and volumes",
     StepName.RESET: "stopping services and wiping the host",
     StepName.PATCH: "applying the state",
-    StepName.REBOOT: "rebooting the host",
 }
 # ``{result}`` is the summary that the step returns.
 END_MESSAGES: Mapping[str, str] = {
@@ -87,7 +86,7 @@ END_MESSAGES: Mapping[str, str] = {
     StepName.KEY: "minion key deleted",
     StepName.NODE: "Node deleted",
     StepName.PATCH: "{result}",
-    StepName.REBOOT: "host is back",
+    StepName.REBOOT: "{result}",
 }
 
 

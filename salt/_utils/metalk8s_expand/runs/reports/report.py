@@ -351,6 +351,11 @@ class ReportDetails(TypedDict, total=False):
     # Those of a replacement.
     replacement: Mapping[str, object]
     replaced: str
+    # Those of a reboot.
+    patched_nodes: list[str]
+    rebooted_nodes: list[str]
+    # Replaces the command that repeats the run.
+    command: str
 
 
 @dataclass(frozen=True)

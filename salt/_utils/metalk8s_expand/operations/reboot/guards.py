@@ -1,0 +1,70 @@
+"""Why the cluster cannot do without a node for the time of a reboot."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.cluster.etcd.members import find_by_node
+from metalk8s_expand.cluster.nodes import health, roles
+from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
+from metalk8s_expand.cluster.workloads.drain_rules import is_up
+from metalk8s_expand.cluster.workloads.placement import matches_labels
+from metalk8s_expand.deployments.health import monitor_peers, verification
+from metalk8s_expand.platform.errors import QuorumError
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject, get_labels, get_name
+from metalk8s_expand.platform.messages import Hint, Problem, label_with_node, to_problem
+from metalk8s_expand.runs import leadership
+from metalk8s_expand.runs.context import RunContext
+
+
+def find_cluster_problems(
+    cluster: ClusterContext,
+    nodes: Mapping[str, NodeObject],
+    node: NodeObject,
+    going_down: Collection[str] = (),
+    run: RunContext | None = None,
+) -> list[Problem]:
+    """With a ``run``, an etcd leader is also asked to step down, and is a problem until it has."""
+    name = get_name(node)
+    etcd_nodes = [each for each in nodes.values() if roles.has_role(each, roles.ETCD)]
+    if (etcd := cluster.connect_etcd(etcd_nodes)) is None:
+        raise QuorumError("no reachable etcd member is known", code="etcd-unreachable")
+    members = etcd.members()
+    problems = quorum.find_steady_state_problems(members)
+    if member := find_by_node(members, name, collect_node_addresses({}, [*etcd_nodes, node])):
+        problems += quorum.find_restart_problems(members, member)
+    if bool(member) != roles.has_role(node, roles.ETCD):
+        mismatch = "an etcd member, but not that role" if member else "the etcd role, but no member"
+        problems.append(to_problem(f"it has {mismatch}"))
+    if roles.has_role(node, roles.MASTER):
+        masters = cluster.kube.nodes(roles.format_label_key(roles.MASTER))
+        others = [each for each in masters if get_name(each) != name and health.is_ready(each)]
+        if not any(verification.serves_as_master(cluster, each) for each in others):
+            problems.append(to_problem("no other API server is ready"))
+    if monitor_peers.would_isolate_others(cluster.kube, {name, *going_down}):
+        message = "with so many nodes down, MetalK8s's network monitor would taint the others"
+        problems.append(to_problem(message))
+    if run and member and member.is_leader and not problems:
+        problems += leadership.request_transfer(run, etcd, members, member, ()).reasons
+    return [label_with_node("reboot-unsafe", name, Hint(problem)) for problem in problems]
+
+
+def find_budget_problems(kube: Kube, node: str, staying: Sequence[PodObject]) -> Iterator[Problem]:
+    """The staying Pods are all down at once, so their budget must spare that many at its best."""
+    ready = list(filter(is_up, staying))
+    for namespace in sorted({pod["metadata"]["namespace"] for pod in ready}):
+        labels = [get_labels(pod) for pod in ready if pod["metadata"]["namespace"] == namespace]
+        for budget in kube.list_all(f"/apis/policy/v1/namespaces/{namespace}/poddisruptionbudgets"):
+            selector, status = budget["spec"].get("selector"), budget.get("status") or {}
+            count = sum(selector is not None and matches_labels(selector, each) for each in labels)
+            spare = max(0, status.get("expectedPods", 0) - status.get("desiredHealthy", 0))
+            # An operator changes its own budget once it sees the cordon, as for a switchover.
+            if count > spare and not budget["metadata"].get("ownerReferences"):
+                message = (
+                    f"the disruption budget {namespace}/{get_name(budget)} allows at most {spare}"
+                    f" of its Pods to be down, and {count} can only run here; relax it"
+                )
+                yield label_with_node("disruption-budget", node, message)
