@@ -543,6 +543,7 @@ MEANINGS = {
     "quorum-at-risk": "The change would put etcd's quorum at risk.",
     "reboot-called-off": "The Node was uncordoned or deleted before its reboot.",
     "reboot-failed": "The host still has its old boot ID two minutes after it was told to reboot.",
+    "reboot-unfinished": "A reboot has begun to change the node, and has not verified it.",
     "reboot-unsafe": "etcd or the Kubernetes API would not work while the node reboots.",
     "recovery-unverified": (
         "The node was unhealthy, and the run could not check whether it has recovered."

@@ -9,7 +9,9 @@ from metalk8s_expand.deployments.standalone import proxies
 from metalk8s_expand.loader import detect_mixed_installation
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.platform.clock import Clock
-from metalk8s_expand.platform.errors import ExpandError
+from metalk8s_expand.platform.errors import ExpandError, raise_if_error
+from metalk8s_expand.runs import unfinished
+from metalk8s_expand.runs.journal.reader import read_unfinished
 
 __virtualname__ = "metalk8s_expand_node"
 
@@ -92,11 +94,13 @@ def known_to_proxies(name):
 @state_boundary
 def uncordoned(name):
     """
-    Uncordon the node if this extension cordoned it. A cordon set by anyone else is kept.
+    Uncordon the node if this extension cordoned it. A cordon set by anyone else is kept. The
+    state fails for a node whose reboot is unfinished.
 
     name
         Name of the node.
     """
     cluster = context.ClusterContext.from_opts(__opts__)
+    raise_if_error(unfinished.check_not_rebooting([name], read_unfinished(cluster.kube, ())))
     was_uncordoned = node_registration.uncordon(cluster.kube, name, test=__opts__["test"])
     return {"unschedulable": {"old": True, "new": False}} if was_uncordoned else {}

@@ -27,7 +27,7 @@ from metalk8s_expand.platform.errors import (
     raise_if_error,
 )
 from metalk8s_expand.platform.messages import Command, Hint
-from metalk8s_expand.runs import approvals
+from metalk8s_expand.runs import approvals, unfinished
 from metalk8s_expand.runs.context import RunContext, describe_failure
 from metalk8s_expand.runs.options import RunOptions
 from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH
@@ -135,6 +135,7 @@ def run_and_report(ctx: CommandContext, action: Action) -> Result:
         with run.keep_alive():
             attempt.begin(run.progress.run, read_versions(run.cluster))
             prepared_hosts.forget_deployed(run.cluster)
+            _release_nodes(run)
 
     def work(run: RunContext) -> Result:
         data = _execute(ctx, action, settings, run)
@@ -155,6 +156,13 @@ def run_and_report(ctx: CommandContext, action: Action) -> Result:
             approvals.finish(ctx.opts, action.options.plan)
         return report
     raise error
+
+
+def _release_nodes(run: RunContext) -> None:
+    """A cordon by this run must not revive a reboot that the operator has ended by hand."""
+    for name, reboot in run.journal.record.reboots.items():
+        if reboot.baseline and not unfinished.owns_node(reboot, run.cluster.kube.node(name) or {}):
+            run.journal.update(name, reboot=replace(reboot, baseline=None))
 
 
 def report_failure(

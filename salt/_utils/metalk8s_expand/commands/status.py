@@ -54,12 +54,12 @@ from metalk8s_expand.platform.messages import (
 from metalk8s_expand.platform.salt.master import find_ignored_options
 from metalk8s_expand.platform.salt.pillar import PILLAR_KEY, read_master_pillar
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION
-from metalk8s_expand.runs import unfinished_removals
+from metalk8s_expand.runs import unfinished
 from metalk8s_expand.runs.journal.reader import (
-    CurrentRunData,
     describe_current_run,
-    describe_removals,
+    describe_unfinished,
     follow_run,
+    list_nodes_in_progress,
     read_journal,
     render_current_run,
 )
@@ -116,20 +116,20 @@ def status(
 
     preparations = prepared_hosts.read(ctx.cluster, observed)
     journal = read_journal(kube)
-    removals = unfinished_removals.select_open(journal, observed, settings.nodes)
-    advice = unfinished_removals.index_advice(removals)
-    in_progress = _find_nodes_in_progress(current_run)
+    works = unfinished.select_open(journal, observed, settings.nodes)
+    advice = unfinished.index_advice(works)
+    in_progress = list_nodes_in_progress(current_run)
     nodes = {
         name: _judge_node(
             settings.nodes.get(name), observed.get(name), name in in_progress, advice.get(name)
         )
         for name in {**settings.nodes, **observed}
     }
-    for message in describe_removals(ctx.cluster, removals, ctx.clock.now()):
+    for message in describe_unfinished(ctx.cluster, works, ctx.clock.now()):
         if (name := str(message.node)) not in in_progress:
             (nodes[name].problems if name in nodes else warnings).append(message)
-    for name, why in unfinished_removals.find_left_out(journal, observed, settings.nodes).items():
-        if name not in removals:
+    for name, why in unfinished.find_left_out(journal, observed, settings.nodes).items():
+        if name not in works:
             nodes[name].problems.append(why)
 
     result = Status(
@@ -163,7 +163,7 @@ def status(
     if error:
         data |= {"retcode": error.retcode, "error": error.as_dict()}
     command = storage.find_command(ctx.opts, current_run["run"]) if current_run else None
-    listing = render_current_run(current_run, command)
+    listing = render_current_run(current_run, command, unfinished.is_called_off(journal, observed))
     configuration = {"Kubeconfig": kubeconfig, **values.values} if verbose else {}
     return ctx.render(lambda _: render_status(result, listing, configuration), data)
 
@@ -224,17 +224,6 @@ def _read_configuration(
 
     values = list_declared_values(declared).with_fallback(cluster_values)
     return fill_defaults(declared, cluster_values), values, problems, error
-
-
-def _find_nodes_in_progress(current_run: CurrentRunData | None) -> set[str]:
-    """Return the nodes that a running command is adding or removing right now.
-
-    Steps that an interrupted command left unfinished do not count, because showing those nodes as
-    in progress would hide their problems.
-    """
-    if not current_run or not current_run["alive"]:
-        return set()
-    return {name for name, step in current_run["nodes"].items() if not step["earlier_run"]}
 
 
 def _judge_node(

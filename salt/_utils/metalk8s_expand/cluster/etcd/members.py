@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from metalk8s_expand.platform.messages import Text
 from metalk8s_expand.platform.parsing.addresses import format_url, parse_address
 
 CLIENT_PORT = 2379
@@ -62,6 +63,8 @@ class Member:
     # The member ID in the status response. It differs from ``id`` if the process at this address
     # runs with another member's data.
     responder_id: int | None = None
+    # How to make it healthy, if an operation of ours has taken it down.
+    advice: Text = ""
 
     @property
     def responds(self) -> bool:

@@ -25,6 +25,7 @@ from metalk8s_expand.platform.messages import (
     Problem,
     build_command,
     chain_commands,
+    join_hints,
     to_problem,
 )
 
@@ -73,6 +74,8 @@ def format_repair_hint(
     names = ", ".join(voter.display_name for voter in unhealthy)
     hint = Hint(f"first repair the unhealthy etcd members: {names}")
     first = unhealthy[0]
+    if advice := [voter.advice for voter in unhealthy if voter.advice]:
+        return join_hints([hint, *advice])
     if not first.name or not can_remove_node(members, first):
         return hint
     if needs_successor:

@@ -246,7 +246,7 @@ def find_cordon_problems(
 ) -> list[Problem]:
     """Say who has cordoned the Node, if anyone, and what to run next.
 
-    ``advice`` is that of an unfinished removal or replacement in which the node takes part.
+    ``advice`` is that of an unfinished operation in which the node takes part.
     """
     if not is_cordoned(node_obj):
         return []
@@ -265,7 +265,7 @@ def find_cordon_problems(
             Command(f"kubectl uncordon {name}"),
         )
     elif cordoned_by is None:
-        cordoned_by = "this project until its deployment, reboot or removal has ended"
+        cordoned_by = "this project until its deployment has ended"
         hint = build_command("expand", name)
     elif is_cordoned_by_deployment(node_obj):
         prerequisite = "" if declared else "declare the node and "

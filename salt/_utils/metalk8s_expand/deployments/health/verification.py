@@ -56,7 +56,7 @@ from metalk8s_expand.platform.messages import (
     describe_node,
     to_problem,
 )
-from metalk8s_expand.runs.journal.reader import read_removals
+from metalk8s_expand.runs.journal.reader import read_unfinished
 
 # The name of the cluster's DNS Deployment.
 COREDNS = "coredns"
@@ -84,10 +84,10 @@ class Scope:
     # These two are faults of etcd as a whole.
     cluster_id: bool = True
     alarms: bool = True
-    # The conditions and the kubelet's port. A connection can block for seconds, so only a node
-    # without another fault is tried.
+    # The conditions, the out-of-service taint and the kubelet's port. A connection can block for
+    # seconds, so only a node without another fault is tried.
     new_pods: bool = True
-    # Try every Ready node anyway, and also look for the out-of-service taint and a missing podCIDR.
+    # Try every Ready node anyway, and also look for a missing podCIDR.
     is_audit: bool = False
 
 
@@ -153,6 +153,8 @@ class ClusterView:
             problems = health.find_node_problems(node, node_obj)
         else:
             problems = health.find_ready_problems(node_obj)
+        if scope.new_pods:
+            problems += health.find_out_of_service_problems(node_obj)
         if scope.agents:
             problems += health.find_agent_problems(list_agents(kube, [node.name]))
         if scope.control_plane and node.is_control_plane:
@@ -175,9 +177,7 @@ class ClusterView:
 
     def _audit(self, node_obj: NodeObject) -> list[Problem]:
         problems = pod_subnets.find_subnet_problems(node_obj)
-        if problems and not self._uses_subnets:
-            problems = []
-        return problems + health.find_out_of_service_problems(node_obj)
+        return problems if problems and self._uses_subnets else []
 
     @cached_property
     def _members(self) -> Sequence[Member] | Problem:
@@ -388,7 +388,7 @@ def find_undeclared_without_member(
                 build_command("declare", name),
             )
             problems.append(describe_node("undeclared-member-missing", name, message))
-    leaving = read_removals(cluster.kube, declared) if problems else {}
+    leaving = read_unfinished(cluster.kube, declared) if problems else {}
     return [problem for problem in problems if problem.node not in leaving]
 
 

@@ -119,7 +119,7 @@ def plan_expansion(
             capacity.ensure_space(run.cluster.opts)
     # Any minion can send a request to the queue, so one never overrules an operator.
     covered = replace(usable, unchanged=()) if select_plan else plan
-    run.journal.record_request(plan.removals, staying=usable.kept & covered.kept)
+    run.journal.record_request(plan.unfinished, staying=usable.kept & covered.kept)
     arguments = request.to_saved(settings, plan.names)
     approvals.begin(run, settings, covered, options.plan, arguments, plan.redeployments)
     return PlannedExpansion(expansion, plan, usable, names, cluster_before)

@@ -45,8 +45,8 @@ from metalk8s_expand.platform.messages import (
 from metalk8s_expand.platform.salt.file_server import FileServer
 from metalk8s_expand.platform.salt.master import get_master_node
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, format_saltenv
-from metalk8s_expand.runs.journal.reader import read_journal, read_removals
-from metalk8s_expand.runs.unfinished_removals import Removals
+from metalk8s_expand.runs.journal.reader import read_down, read_journal, read_unfinished
+from metalk8s_expand.runs.unfinished import UnfinishedByNode, discount
 
 log = logging.getLogger(__name__)
 
@@ -126,6 +126,7 @@ def find_health_problems(
     ]
     if not new_etcd_nodes:
         return problems + quorum.find_steady_state_problems(members)
+    members = discount(members, read_down(cluster.kube))
     for node in new_etcd_nodes:
         peer_url = etcd_members.format_peer_url(node.address)
         problems += quorum.find_add_problems(members, node.name, peer_url)
@@ -204,14 +205,14 @@ def _build_health_hint(cluster: ClusterContext, settings: Settings) -> Hint:
     addresses = collect_node_addresses(settings.nodes, etcd_nodes)
     member_names = [member.name for member in members if member.name]
     owners = add_deleted_nodes(addresses, members, cluster.keys().public_keys(member_names))
-    leaving: Removals = {}
+    leaving: UnfinishedByNode = {}
     # The problem with etcd may be the very reason why the journal cannot be read.
     with suppress(UnreachableError):
-        leaving = read_removals(cluster.kube, settings.nodes)
+        leaving = read_unfinished(cluster.kube, settings.nodes)
     hints: list[Text] = ["solve these problems first"]
     for name in dict.fromkeys([*owners, *member_names]):
         member = find_by_node(members, name, owners)
-        if member is None or (member.healthy and not member.learner):
+        if member is None or (member.healthy and not member.learner and name not in leaving):
             continue
         hint = Hint(f"check that etcd runs on {name} and that the master can reach its port 2379")
         can_leave = quorum.can_remove_node(members, member)

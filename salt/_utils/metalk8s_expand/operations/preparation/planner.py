@@ -84,7 +84,7 @@ def plan_and_check(
 ) -> PreparationPlan:
     # No node joins, so etcd need not be able to take another member.
     refuse(check_cluster(cluster, snapshot, settings, [], earlier_jobs))
-    plan = _compute_plan(cluster, snapshot, settings, request, clock)
+    plan = _compute_plan(cluster, snapshot, settings, request, clock, refuse)
     refuse(approvals.find_change(cluster.opts, settings, plan, digest, plan.preview_command))
     refuse(plan.rejection)
     return plan
@@ -96,8 +96,9 @@ def _compute_plan(
     settings: Settings,
     request: ExpandRequest,
     clock: Clock,
+    refuse: Refuse,
 ) -> PreparationPlan:
-    names, skipped = select_nodes(cluster, snapshot, settings, request)
+    names, skipped = select_nodes(cluster, snapshot, settings, request, refuse)
     selected = [node.name for node in settings.select_nodes(names)]
     deployed = {name for name, obj in snapshot.nodes.items() if health.is_deployed(obj)}
     new = [name for name in selected if name not in deployed]

@@ -42,7 +42,7 @@ from metalk8s_expand.runs.locking.holder import is_alive
 from metalk8s_expand.runs.reports.loader import UNSUCCESSFUL, LoadedNode, load_report
 from metalk8s_expand.runs.reports.render import render_report
 from metalk8s_expand.runs.reports.report import add_note
-from metalk8s_expand.runs.unfinished_removals import find_left_out
+from metalk8s_expand.runs.unfinished import find_left_out
 
 log = logging.getLogger(__name__)
 

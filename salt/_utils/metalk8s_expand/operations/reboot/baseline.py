@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts.boots import READ_FUNCTION
+from metalk8s_expand.cluster.nodes.cordon import describe_external_cordon
 from metalk8s_expand.cluster.workloads import drain_rules, loss_rules, owners
 from metalk8s_expand.cluster.workloads.drain_rules import format_pod_name, get_workload, is_up
 from metalk8s_expand.cluster.workloads.placement import matches_any_term
@@ -46,6 +47,7 @@ def read_baseline(
         {_name(pod): _get_container_id(pod) for pod in pods if pod not in evicted and is_up(pod)},
         # A boot empties a tmpfs in any case.
         {path: mount for path, mount in mounts.items() if mount and "tmpfs" not in mount.split()},
+        cordoned_by=describe_external_cordon(cluster.kube.node(get_name(node)) or {}),
     )
 
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import partial
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import find_by_node
-from metalk8s_expand.cluster.nodes import health, roles
+from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.nodes.health import is_ready
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
 from metalk8s_expand.cluster.workloads.drain_rules import is_up
 from metalk8s_expand.cluster.workloads.placement import matches_labels
@@ -18,21 +20,24 @@ from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject, g
 from metalk8s_expand.platform.messages import Hint, Problem, label_with_node, to_problem
 from metalk8s_expand.runs import leadership
 from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.unfinished import UnfinishedReboot, describe, discount
 
 
 def find_cluster_problems(
     cluster: ClusterContext,
     nodes: Mapping[str, NodeObject],
     node: NodeObject,
+    down: Mapping[str, UnfinishedReboot],
     going_down: Collection[str] = (),
     run: RunContext | None = None,
 ) -> list[Problem]:
     """With a ``run``, an etcd leader is also asked to step down, and is a problem until it has."""
     name = get_name(node)
+    down = {other: each for other, each in down.items() if other != name}
     etcd_nodes = [each for each in nodes.values() if roles.has_role(each, roles.ETCD)]
     if (etcd := cluster.connect_etcd(etcd_nodes)) is None:
         raise QuorumError("no reachable etcd member is known", code="etcd-unreachable")
-    members = etcd.members()
+    members = discount(etcd.members(), down)
     problems = quorum.find_steady_state_problems(members)
     if member := find_by_node(members, name, collect_node_addresses({}, [*etcd_nodes, node])):
         problems += quorum.find_restart_problems(members, member)
@@ -41,14 +46,15 @@ def find_cluster_problems(
         problems.append(to_problem(f"it has {mismatch}"))
     if roles.has_role(node, roles.MASTER):
         masters = cluster.kube.nodes(roles.format_label_key(roles.MASTER))
-        others = [each for each in masters if get_name(each) != name and health.is_ready(each)]
-        if not any(verification.serves_as_master(cluster, each) for each in others):
+        others = (each for each in masters if get_name(each) not in {name, *down})
+        if not any(map(partial(verification.serves_as_master, cluster), filter(is_ready, others))):
             problems.append(to_problem("no other API server is ready"))
-    if monitor_peers.would_isolate_others(cluster.kube, {name, *going_down}):
+    if monitor_peers.would_isolate_others(cluster.kube, {name, *down, *going_down}):
         message = "with so many nodes down, MetalK8s's network monitor would taint the others"
         problems.append(to_problem(message))
     if run and member and member.is_leader and not problems:
         problems += leadership.request_transfer(run, etcd, members, member, ()).reasons
+    problems += map(describe, down.values() if problems else ())
     return [label_with_node("reboot-unsafe", name, Hint(problem)) for problem in problems]
 
 

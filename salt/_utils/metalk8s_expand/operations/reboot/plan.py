@@ -25,11 +25,12 @@ from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels, 
 from metalk8s_expand.platform.messages import Command, Hint, Problem, build_command, label_with_node
 from metalk8s_expand.platform.salt.master import get_master_node
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
+from metalk8s_expand.runs import unfinished
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import NodeBaseline, RebootRecord
 from metalk8s_expand.runs.plans import BasePlan, Decision, SavedPlan, build_rejection
 from metalk8s_expand.runs.steps import PlannedStep, Step, StepName
-from metalk8s_expand.runs.unfinished_removals import Removals, select_open
+from metalk8s_expand.runs.unfinished import UnfinishedByNode, UnfinishedReboot
 
 # After this time without progress, the same command asks for new reboots.
 REQUEST_LIFETIME_S = 24 * 3600
@@ -65,7 +66,7 @@ class NodeRebootPlan:
 
     @property
     def may_run_in_parallel(self) -> bool:
-        return not (self.record.baseline or {roles.MASTER, roles.ETCD}.intersection(self.roles))
+        return not (self.record.has_begun or {roles.MASTER, roles.ETCD}.intersection(self.roles))
 
     def needs(self, step: StepName) -> bool:
         if self.is_rebooted:
@@ -80,7 +81,8 @@ class NodeRebootPlan:
 class RebootPlan(BasePlan):
     request: RebootRequest
     all_nodes: dict[str, NodeObject]
-    removals: Removals
+    owners: UnfinishedByNode
+    down: Mapping[str, UnfinishedReboot]
     # As the run stores them, including those of other requests.
     records: dict[str, RebootRecord] = field(default_factory=dict)
     # The selected nodes that have work left, in their order.
@@ -173,8 +175,10 @@ def plan_reboots(
 ) -> RebootPlan:
     all_nodes = {get_name(node): node for node in cluster.kube.nodes()}
     journal = read_journal(cluster.kube)
-    plan = RebootPlan(request, all_nodes, select_open(journal, all_nodes, settings.nodes))
-    records = plan.records = _select_current(journal.reboots if journal else {}, plan, clock.now())
+    owners = unfinished.select_open(journal, all_nodes, settings.nodes)
+    plan = RebootPlan(request, all_nodes, owners, unfinished.find_down(cluster.kube, journal))
+    records = _select_current(unfinished.check_reboots(journal, all_nodes), clock.now())
+    plan.records = records
     selected = _select_nodes(cluster, settings, plan, clock.now())
     addresses = {name: get_internal_ip(all_nodes[name]) for name in selected}
     duplicates.prefetch_machines(cluster, addresses)
@@ -185,16 +189,12 @@ def plan_reboots(
     for name in addresses:
         record, boot = records[name], current.get(name)
         is_rebooted = bool(record.boot_id) and (not boot or boot[:2] != (record.boot_id, False))
-        if not cordon.is_cordoned(all_nodes[name]):
-            # Whoever has uncordoned it accepts the node as it is.
-            accepted = replace(record, baseline=NodeBaseline(passes_pod_test=False))
-            records[name] = accepted if is_rebooted else replace(record, boot_id="", baseline=None)
         if not boot and not is_rebooted:
             ping = Command(f"salt {name} test.ping")
             reason = Hint("its minion does not run jobs; to test it: ", ping)
             problems = plan.refusals if request.is_named(name) else plan.unreachable
             problems.append(label_with_node("minion-unreachable", name, reason))
-        elif name in needed or records[name].baseline:
+        elif name in needed or record.has_begun:
             plan.nodes.append(_plan_node(cluster, plan, name, is_rebooted, clock))
             plan.nodes[-1].steps = [each for each in steps if plan.nodes[-1].needs(each.name)]
         else:
@@ -208,27 +208,22 @@ def plan_reboots(
     leaders = {member.name for member in plan.members or () if member.is_leader}
     # A node that is down or drained already comes first, and etcd's leader last.
     plan.nodes.sort(
-        key=lambda n: (not n.record.baseline, not n.may_run_in_parallel, n.name in leaders)
+        key=lambda n: (not n.record.has_begun, not n.may_run_in_parallel, n.name in leaders)
     )
     # The others may only have to wait for a host that is still booting.
     if not any(each.is_rebooted for each in plan.nodes):
         workers = [each for each in plan.nodes if each.may_run_in_parallel]
         for each in [*workers[:1], *(each for each in plan.nodes if not each.may_run_in_parallel)]:
-            plan.refusals += guards.find_cluster_problems(cluster, all_nodes, each.node)
+            plan.refusals += guards.find_cluster_problems(cluster, all_nodes, each.node, plan.down)
     return plan
 
 
-def _select_current(
-    records: Mapping[str, RebootRecord], plan: RebootPlan, now: float
-) -> dict[str, RebootRecord]:
+def _select_current(records: Mapping[str, RebootRecord], now: float) -> dict[str, RebootRecord]:
     """Drop the requests that have expired. Hardware work may take days, and a baseline stays."""
-    nodes = plan.all_nodes
-    records = {name: r for name, r in records.items() if get_uid(nodes.get(name, {})) == r.uid}
     current = {
         key
-        for name, each in records.items()
-        if now - each.since < REQUEST_LIFETIME_S
-        or (each.baseline and "power_off" in each.modes and cordon.is_cordoned(nodes[name]))
+        for each in records.values()
+        if now - each.since < REQUEST_LIFETIME_S or (each.baseline and "power_off" in each.modes)
         for key in each.requests
     }
     return {
@@ -251,18 +246,22 @@ def _select_nodes(
         new = RebootRecord((key,), now, get_uid(node), options.sls or "", options.modes)
         old = plan.records.setdefault(name, new)
         if key not in old.requests:
-            # Another command finishes a reboot, too, unless it has more to do.
-            is_open = old.requests and old.baseline and old.boot_id and cordon.is_cordoned(node)
-            if is_open and options.sls in (None, old.sls) and not options.power_off:
-                plan.records[name] = replace(old, requests=(*old.requests, key))
-            else:
-                plan.records[name] = replace(new, baseline=old.baseline)
+            plan.records[name] = _join(old, new)
         if plan.records[name].is_done:
             plan.done.append(name)
             message = "an earlier run of this command has finished it, so it is left out"
             plan.warnings.append(label_with_node("node-already-rebooted", name, message))
         else:
             yield name
+
+
+def _join(old: RebootRecord, new: RebootRecord) -> RebootRecord:
+    """A reboot counts for every request that asks for no more than it does."""
+    is_enough = new.sls in ("", old.sls) and "power_off" not in set(new.modes) - set(old.modes)
+    if old.requests and old.baseline and old.boot_id and is_enough:
+        return replace(old, requests=old.requests + new.requests)
+    is_same = (old.sls, old.modes, old.is_done) == (new.sls, new.modes, False)
+    return replace(new, requests=old.requests * is_same + new.requests, baseline=old.baseline)
 
 
 def _explain_exclusion(
@@ -275,12 +274,11 @@ def _explain_exclusion(
             " then uncordon it, and run: ",
             build_command("health"),
         )
-        needs = guards.find_cluster_problems(cluster, plan.all_nodes, node)
+        needs = guards.find_cluster_problems(cluster, plan.all_nodes, node, plan.down)
         spare = label_with_node("bootstrap-node-spare", name, "etcd and the API can spare it now")
         return [label_with_node("bootstrap-node", name, reason), *(needs or [spare])]
-    if name in plan.removals:
-        reason = Hint("its removal has begun, so it is left out; ", plan.removals[name].advice)
-        return [label_with_node("node-leaving", name, reason)]
+    if isinstance(owner := plan.owners.get(name), unfinished.UnfinishedRemoval):
+        return [unfinished.explain_skip(owner)]
     is_joining = cordon.has_claimed_cordon(node) or cordon.awaits_pod_test(node)
     is_held = is_joining and cordon.is_cordoned(node)
     # Without its roles, a master would pass for a worker.

@@ -33,17 +33,17 @@ from metalk8s_expand.platform.sanitize import sanitize_json
 from metalk8s_expand.runs.drain import POLL_INTERVAL_S, Drain
 from metalk8s_expand.runs.journal.record import NodeBaseline
 from metalk8s_expand.runs.operation import Operation
+from metalk8s_expand.runs.options import collect_arguments
 from metalk8s_expand.runs.orphaned_jobs import JobWatch
 from metalk8s_expand.runs.output.lines import NOTHING_TO_DO
 from metalk8s_expand.runs.output.progress import WaitNotice
 from metalk8s_expand.runs.steps import Step, StepName
+from metalk8s_expand.runs.unfinished import SHUTDOWN_TIMEOUT_S, find_down
 
 Result = TypeVar("Result")
 
 # How long a failing check or request is repeated.
 CHECK_TIMEOUT_S = 30.0
-# A host that has not begun to shut down after this time is not going to.
-SHUTDOWN_TIMEOUT_S = 120.0
 # A query blocks for seconds if the minion is busy or down.
 MINION_INTERVAL_S = 20.0
 LIST_INHIBITORS = Command("systemd-inhibit --list")
@@ -76,9 +76,11 @@ class Reboot:
     """The state of one node's reboot. Every step receives it."""
 
     def __init__(self, batch: RebootBatch, plan: NodeRebootPlan) -> None:
-        self.batch, self.plan, self.record = batch, plan, plan.record
+        self.batch, self.plan = batch, plan
         self.run, self.kube, self.name = batch.run, batch.run.cluster.kube, plan.name
         self.options = batch.plan.request.options
+        arguments = collect_arguments(self.options, wait_s=0, confirm=False)
+        self.record = replace(plan.record, arguments=arguments)
         # As the minion has last reported it.
         self.boot = boots.Boot("", is_ending=False, is_inhibited=False)
         # Created before the boot, so that the verification need not wait for another renewal.
@@ -133,10 +135,11 @@ def guard(reboot: Reboot, step: StepName = StepName.GUARD) -> Task[str]:
         raise errors.LockedError(message, code="earlier-job-running", hint=hint)
     what = "the rest of the cluster to work without it"
     wait = Wait(what, CHECK_TIMEOUT_S, error=errors.QuorumError, code="reboot-unsafe")
+    down = yield from reboot.call(partial(find_down, reboot.kube, run.journal.record))
     find = partial(guards.find_cluster_problems, run.cluster, batch.plan.all_nodes)
     # An etcd leader hands over at the last moment, because it could be elected again.
     mover = None if step is StepName.GUARD else run
-    yield from reboot.wait(step, wait, partial(find, reboot.plan.node, batch.active, mover))
+    yield from reboot.wait(step, wait, partial(find, reboot.plan.node, down, batch.active, mover))
     return "the rest of the cluster works without it"
 
 
@@ -361,7 +364,8 @@ def _explain_silence(reboot: Reboot) -> Problem:
 
 def verify_node(reboot: Reboot) -> Task[str]:
     run, name, pod_test = reboot.run, reboot.name, reboot.batch.pod_test
-    before = reboot.record.baseline or NodeBaseline()
+    # Whoever has uncordoned it accepts the node as it is.
+    before = reboot.record.baseline or NodeBaseline(passes_pod_test=False)
     scope = verification.AFTER_REBOOT
     bgp = BgpStartup(reboot.kube, run.clock, pod_test.routes, name, has_failed=lambda peer: False)
 
@@ -415,7 +419,7 @@ def wait_for_workloads(reboot: Reboot) -> Task[str]:
     # It may have been cordoned or down in the plan, and can now take the Pods of the next node.
     if node := (yield from reboot.call(partial(reboot.kube.node, reboot.name))):
         reboot.batch.plan.all_nodes[reboot.name] = node
-    reboot.save(baseline=None, is_done=True)
+    reboot.save(baseline=None, arguments={}, is_done=True)
     return "the disturbed workloads are Ready"
 
 

@@ -40,7 +40,7 @@ def execute_reboots(run: RunContext, settings: Settings, plan: RebootPlan) -> Op
     run.progress.set_node_count(len(plan.nodes))
     run.workloads.accept(plan.accepted_losses)
     # Our cordon must not revive a removal that was called off.
-    run.journal.record_request(plan.removals)
+    run.journal.record_request(plan.owners)
     for name in run.journal.record.reboots | plan.records:
         run.journal.update(name, reboot=plan.records.get(name))
     run.journal.save()
@@ -85,10 +85,10 @@ def _run_node(
     run.clock.tick()
     if batch.errors:
         batch.skipped[name] = f"the run has ended at {next(iter(batch.errors))}"
-    elif not node.record.baseline and (reason := explain_stop()):
+    elif not node.record.has_begun and (reason := explain_stop()):
         batch.skipped[name] = reason
     else:
-        if node.record.baseline and (earlier := recovery_rules.load_disturbance(node.node, True)):
+        if node.record.has_begun and (earlier := recovery_rules.load_disturbance(node.node, True)):
             run.workloads.disturbances[name] = earlier
         batch.active[name] = node
         yield from batch.run_steps(name, node.steps, Reboot(batch, node))

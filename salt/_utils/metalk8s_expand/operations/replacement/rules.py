@@ -18,7 +18,7 @@ from metalk8s_expand.cluster.hosts.verdict import (
     Identity,
     identify,
 )
-from metalk8s_expand.cluster.nodes import health, termination
+from metalk8s_expand.cluster.nodes import cordon, health, termination
 from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
 from metalk8s_expand.cluster.nodes.presence import Presence
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
@@ -90,6 +90,12 @@ class Observation:
             return False
         # A blank host has no name, so only the Node can identify it.
         return self.machine_id == report.machine_id
+
+    @property
+    def is_out_of_service(self) -> bool:
+        """Whether a removal has begun, and the operator has not put the node back to work."""
+        node = self.node or {}
+        return self.is_partly_removed and (cordon.is_cordoned(node) or not health.is_ready(node))
 
     @property
     def has_moved(self) -> bool:
@@ -177,7 +183,7 @@ def _find_reason_to_remove_first(observed: Observation, force: bool) -> str | No
         return "both nodes use the same host, which is wiped in between"
     if observed.keeps_name or observed.keeps_address:
         return f"both nodes have the same {'name' if observed.keeps_name else 'address'}"
-    if observed.is_partly_removed or termination.is_terminating(observed.node):
+    if observed.is_out_of_service or termination.is_terminating(observed.node):
         return "the removal of the old node has already begun"
     if force:
         return "the old node is down, and would hold up the deployment"

@@ -71,8 +71,8 @@ from metalk8s_expand.platform.messages import (
 from metalk8s_expand.platform.salt import minions
 from metalk8s_expand.platform.salt.master import get_master_node
 from metalk8s_expand.platform.salt_calls.terminal import hide_logs_from_terminal
-from metalk8s_expand.runs import unfinished_removals
-from metalk8s_expand.runs.journal.reader import describe_removals, read_journal
+from metalk8s_expand.runs import unfinished
+from metalk8s_expand.runs.journal.reader import describe_unfinished, read_journal
 from metalk8s_expand.runs.journal.record import JournalRecord
 from metalk8s_expand.runs.output.progress import Progress
 from metalk8s_expand.runs.reports.storage import list_recent_runs
@@ -103,9 +103,9 @@ def check_health(
             names and [name for name in names if name in settings.nodes]
         )
         prepared = checks.find_prepared_hosts(declared)
-        removals = unfinished_removals.select_open(checks.journal, observed, settings.nodes)
-        left_out = unfinished_removals.find_left_out(checks.journal, observed, settings.nodes)
-        gone = left_out.keys() - {*removals, *observed}
+        works = unfinished.select_open(checks.journal, observed, settings.nodes)
+        left_out = unfinished.find_left_out(checks.journal, observed, settings.nodes)
+        gone = left_out.keys() - {*works, *observed}
         selected = [
             node for node in declared if node.name not in prepared and node.name not in gone
         ]
@@ -119,12 +119,10 @@ def check_health(
         returned = {each.node for each in causes if each.code == duplicates.RETURNED_CODE}
         selected = [node for node in selected if node.name not in returned]
         deployed_names = [name for name in deployed_names if name not in returned]
-        advice = unfinished_removals.index_advice(removals)
+        advice = unfinished.index_advice(works)
         causes += checks.check_cluster(leaving=advice)
         problems = checks.check_shared_pods(selected_names)
-        staying = [
-            node for node in selected if node.name not in removals or node.name not in observed
-        ]
+        staying = [node for node in selected if node.name not in works or node.name not in observed]
         problems += checks.check_nodes(staying, deployed_names, advice)
         deployed = [observed[name] for name in deployed_names]
         problems = network_pods.add_problems(problems, cluster.kube, deployed, clock.now())
@@ -156,14 +154,14 @@ def check_health(
         *survey.warnings,
         *expiry.find_warnings(certificates, settings.certificates, renewal),
         *_find_forgotten_cordons(
-            deployed, {*settings.nodes, *removals, *(each.node for each in problems)}
+            deployed, {*settings.nodes, *works, *(each.node for each in problems)}
         ),
         *(left_out[node.name] for node in declared if node.name in gone),
-        *checks.find_minions_without_node({*removals, *settings.nodes.keys() - gone}),
+        *checks.find_minions_without_node({*works, *settings.nodes.keys() - gone}),
     ]
-    # Unfinished removals come first, because they explain other problems.
-    for message in reversed(describe_removals(cluster, removals, clock.now())):
-        is_selected = selected_names & {message.node, removals[str(message.node)].intent.new}
+    # Unfinished operations come first, because they explain other problems.
+    for message in reversed(describe_unfinished(cluster, works, clock.now())):
+        is_selected = checks.concerns(works[str(message.node)], selected_names)
         (problems if is_selected else warnings).insert(0, message)
     untested += checks.describe_unchecked_nodes()
     failed_servers = {each.node for each in problems if each.code == verification.API_SERVER_CODE}
@@ -203,6 +201,12 @@ class _Checks:
 
     def is_selected(self, name: str | None) -> bool:
         return self.names is None or name in self.names
+
+    def concerns(self, work: unfinished.Unfinished, declared: set[str]) -> bool:
+        """Only a node that is to leave may be missing from the declaration on purpose."""
+        if isinstance(work, unfinished.UnfinishedReboot):
+            return self.is_selected(work.name)
+        return bool(declared & {work.name, work.successor})
 
     def find_prepared_hosts(self, nodes: Sequence[NodeSpec]) -> set[str]:
         """Return the nodes whose host is prepared, and waits for a maintenance window."""
@@ -272,7 +276,7 @@ class _Checks:
         others = [name for name in deployed_names if name not in declared]
         deployed = [declared[name] for name in deployed_names if name in declared]
         last = read_unfinished_deployments(cluster, self.journal, [node.name for node in deployed])
-        unfinished = find_unfinished_deployments(cluster, deployed, observed, last)
+        deploying = find_unfinished_deployments(cluster, deployed, observed, last)
         snapshot = ClusterSnapshot(observed, self.overview.members)
         view = verification.ClusterView(cluster, snapshot, verification.AUDIT)
         verdicts = view.judge(nodes, others)
@@ -288,18 +292,18 @@ class _Checks:
             if blocker := find_blocker(node, node_obj):
                 problems.append(blocker)
             problems += verdicts[name]
-            if name in unfinished:
+            if name in deploying:
                 # A cordon is not worth reporting here: finishing the deployment removes it.
                 lacks_roles = bool(list_added_roles(node, node_obj))
                 command = node.command(redeploy=True) if lacks_roles else node.command()
                 hint = advice.get(name) or Hint("finish it: ", command)
-                message = join_hints([unfinished[name], hint])
+                message = join_hints([deploying[name], hint])
                 problems.append(Problem("deployment-unfinished", message, name, f"Node {name}: "))
             else:
                 problems += find_cordon_problems(node_obj, advice=advice.get(name))
         for name in others:
             if name in self.settings.nodes:
-                # Its unfinished removal explains why it is not Ready.
+                # Its unfinished operation explains why it is not Ready.
                 problems += [each for each in verdicts[name] if each.code != "node-not-ready"]
                 continue
             problems += verdicts[name]

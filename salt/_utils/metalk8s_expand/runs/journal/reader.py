@@ -21,9 +21,11 @@ from metalk8s_expand.platform.messages import (
     Hint,
     MessageList,
     Problem,
+    build_command,
     label_with_node,
     to_problem,
 )
+from metalk8s_expand.runs import unfinished
 from metalk8s_expand.runs.journal import record as journal_record
 from metalk8s_expand.runs.journal.record import NAME, NAMESPACE, JournalRecord
 from metalk8s_expand.runs.journal.writer import UPDATE_INTERVAL_S
@@ -31,7 +33,12 @@ from metalk8s_expand.runs.locking import rules
 from metalk8s_expand.runs.locking.holder import HolderWatch, is_alive
 from metalk8s_expand.runs.locking.rules import Lease
 from metalk8s_expand.runs.output.lines import LogLine
-from metalk8s_expand.runs.unfinished_removals import Removals, select_open
+from metalk8s_expand.runs.unfinished import (
+    Unfinished,
+    UnfinishedByNode,
+    UnfinishedReboot,
+    select_open,
+)
 
 # How long to wait for the API server while following a run. It may restart as nodes are added.
 API_SERVER_TIMEOUT_S = 120.0
@@ -77,18 +84,44 @@ def read_journal(kube: Kube) -> JournalRecord | None:
     return journal_record.parse_config_map(kube.config_map(NAMESPACE, NAME))
 
 
-def read_removals(kube: Kube, declared: Collection[str]) -> Removals:
-    """Return the unfinished removals by node name, including those of an active run."""
+def read_unfinished(kube: Kube, declared: Collection[str]) -> UnfinishedByNode:
+    """Return the operation that owns each node, including those of an active run."""
     record = read_journal(kube)
-    nodes = kube.nodes() if record and record.collect(lambda node: node.removal) else []
+    has_any = record and record.collect(lambda node: node.removal or node.reboot)
+    nodes = kube.nodes() if has_any else []
     return select_open(record, {get_name(node_obj): node_obj for node_obj in nodes}, declared)
 
 
-def describe_removals(cluster: ClusterContext, removals: Removals, now: float) -> list[Problem]:
-    """Return a message about each removal, which says whether a run is still working on it."""
-    run = describe_current_run(cluster.kube, cluster.leases(), now) if removals else None
-    active_run = run["run"] if run and run["alive"] else None
-    return [removal.describe(active_run) for removal in removals.values()]
+def read_down(kube: Kube) -> dict[str, UnfinishedReboot]:
+    return unfinished.find_down(kube, read_journal(kube))
+
+
+def describe_unfinished(
+    cluster: ClusterContext, works: UnfinishedByNode, now: float
+) -> list[Problem]:
+    """Return a message about each node, which says whether a run is still working on it."""
+    run = describe_current_run(cluster.kube, cluster.leases(), now) if works else None
+    active = run if run and run["alive"] else None
+
+    def describe(work: Unfinished) -> Problem:
+        if isinstance(work, UnfinishedReboot):
+            is_active = work.name in list_nodes_in_progress(active)
+        else:
+            is_active = active is not None and work.intent.run == active["run"]
+        if not is_active:
+            return unfinished.describe(work)
+        follow = build_command("status", follow=True)
+        message = Hint(f"its {work.noun} is in progress; follow it: ", follow)
+        return label_with_node("node-in-progress", work.name, message)
+
+    return list(map(describe, works.values()))
+
+
+def list_nodes_in_progress(run: CurrentRunData | None) -> set[str]:
+    """The steps that an interrupted command has left do not count: they would hide problems."""
+    if not run or not run["alive"]:
+        return set()
+    return {name for name, step in run["nodes"].items() if not step["earlier_run"]}
 
 
 def describe_current_run(kube: Kube, leases: LeaseClient, now: float) -> CurrentRunData | None:
@@ -125,7 +158,7 @@ def describe_current_run(kube: Kube, leases: LeaseClient, now: float) -> Current
 
 
 def render_current_run(
-    data: Mapping[str, Any] | None, command: str | None = None
+    data: Mapping[str, Any] | None, command: str | None = None, is_called_off: bool = False
 ) -> MessageList | None:
     """Format a run's status as a title and a message for each node in progress or failed.
 
@@ -148,7 +181,7 @@ def render_current_run(
         messages.append(label_with_node("node-in-progress", name, message))
     for name, reason in run["failed"].items():
         messages.append(label_with_node("node-failed", name, f"FAILED: {reason}"))
-    if not run["alive"]:
+    if not run["alive"] and not is_called_off:
         resume = Command(command) if command else "repeat its command"
         messages.append(to_problem(Hint("to resume it: ", resume)))
     return MessageList(title, messages)

@@ -135,6 +135,8 @@ class NodeBaseline:
     volumes: Mapping[str, str] = field(default_factory=dict)
     # Whether it has passed the Pod test. None if that was inconclusive.
     passes_pod_test: bool | None = None
+    # It ends with the cordon under which it applies: see ``describe_external_cordon``.
+    cordoned_by: str | None = None
 
 
 @dataclass(frozen=True)
@@ -153,9 +155,14 @@ class RebootRecord:
     modes: tuple[str, ...] = ()
     # The boot that is to end. Empty until the host may have been told to shut down.
     boot_id: str = ""
-    # Only while the node is in progress.
+    # These two only while the node is in progress. The arguments are those of the last attempt.
     baseline: NodeBaseline | None = None
+    arguments: Mapping[str, object] = field(default_factory=dict)
     is_done: bool = False
+
+    @property
+    def has_begun(self) -> bool:
+        return bool(self.baseline or self.boot_id)
 
 
 @dataclass(frozen=True)
@@ -444,12 +451,14 @@ def _parse_reboot(fields: Mapping[str, Any]) -> RebootRecord:
         {str(key): str(value) for key, value in stored["pods"].items()},
         {str(key): str(value) for key, value in stored["volumes"].items()},
         stored["passes_pod_test"],
+        stored["cordoned_by"],
     )
     return RebootRecord(
         requests=tuple(map(str, fields["requests"])),
         modes=tuple(map(str, fields.get("modes", ()))),
         since=parse_timestamp(fields["since"]),
         baseline=baseline or None,
+        arguments={**fields.get("arguments", {})},
         is_done=fields["is_done"] is True,
         **texts,
     )

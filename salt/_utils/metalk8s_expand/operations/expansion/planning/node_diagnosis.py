@@ -268,7 +268,7 @@ def describe_unresponsive_minions(
         impact += f", but the deployment of each node waits {delay_s} s or more for them"
     prepared = prepared_hosts.read(cluster, snapshot.nodes, unresponsive)
     # The usual advice, to run expand, would add a prepared host, or cancel a removal.
-    others = [name for name in unresponsive if name not in {*prepared, *plan.removals, replaced}]
+    others = [name for name in unresponsive if name not in {*prepared, *plan.unfinished, replaced}]
     advice = _list_hints(settings, others, snapshot.nodes) if others else []
     if prepared:
         hosts = ",".join(list(prepared)[:MAX_MINIONS_PER_HINT])

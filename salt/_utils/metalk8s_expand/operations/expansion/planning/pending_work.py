@@ -18,7 +18,7 @@ from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.objects import get_labels, get_name
 from metalk8s_expand.platform.messages import Hint, Problem, build_command, label_with_node
-from metalk8s_expand.runs import unfinished_removals
+from metalk8s_expand.runs import unfinished
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import JournalRecord
 from metalk8s_expand.runs.plans import RESTART_PROXIES, UPDATE_PROXIES
@@ -34,7 +34,7 @@ def add_pending_work(
     blocking = _find_blocking_learners(snapshot, settings, record, plan) if record else {}
     work = _find_recorded_work(snapshot, record, plan, blocking) if record else {}
     warnings = list(plan.warnings)
-    removals = unfinished_removals.select_open(record, snapshot.nodes, settings.nodes)
+    removals = unfinished.select_open(record, snapshot.nodes, settings.nodes)
     if record:
         warnings += _describe_undone_removals(plan.kept - {snapshot.removed}, removals)
         warnings += _describe_abandoned_learners(settings, {**record.learners, **blocking})
@@ -58,7 +58,7 @@ def add_pending_work(
         learners=blocking,
         api_proxies=tuple(proxies),
         pending_checks=record.pending_checks if record else (),
-        removals=removals,
+        unfinished=removals,
         warnings=tuple(warnings),
     )
 
@@ -79,10 +79,10 @@ def _find_recorded_work(
 
 
 def _describe_undone_removals(
-    kept: Collection[str], removals: unfinished_removals.Removals
+    kept: Collection[str], removals: unfinished.UnfinishedByNode
 ) -> Iterator[Problem]:
     for name, removal in removals.items():
-        is_replacement = removal.intent.new == name and removal.node_obj is None
+        is_replacement = removal.successor == name and removal.node_obj is None
         if name in kept and not is_replacement:
             message = f"this run cancels its unfinished {removal.noun}, and keeps it in the cluster"
             yield label_with_node("removal-undone", name, message)

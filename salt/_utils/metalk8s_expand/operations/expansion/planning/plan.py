@@ -58,7 +58,7 @@ from metalk8s_expand.runs.plans import (
     format_value,
 )
 from metalk8s_expand.runs.steps import PlannedStep, PlannedStepData, Step, StepName
-from metalk8s_expand.runs.unfinished_removals import Removals
+from metalk8s_expand.runs.unfinished import UnfinishedByNode
 
 CONTROL_PLANE_WAVE = "control plane"
 WORKER_WAVE = "workers"
@@ -403,8 +403,8 @@ class Plan(BasePlan):
     api_proxies: tuple[str, ...] = ()
     # The final checks that earlier runs have not passed. They change nothing.
     pending_checks: tuple[str, ...] = ()
-    # The unfinished removals of all nodes, whether or not they are selected.
-    removals: Removals = field(default_factory=dict)
+    # The operation that owns each node, whether or not it is selected.
+    unfinished: UnfinishedByNode = field(default_factory=dict)
     # With ``redeploy=True``, the ``Redeployment.request`` of each selected node.
     redeployments: Mapping[str, str] = field(default_factory=dict)
     consent: Consent = field(default_factory=Consent)

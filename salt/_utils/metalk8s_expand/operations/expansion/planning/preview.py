@@ -38,12 +38,11 @@ from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.messages import Problem
-from metalk8s_expand.runs import approvals
+from metalk8s_expand.runs import approvals, unfinished
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.journal.reader import describe_removals, read_journal
+from metalk8s_expand.runs.journal.reader import describe_unfinished, read_journal
 from metalk8s_expand.runs.output.progress import Progress
 from metalk8s_expand.runs.plans import Refuse
-from metalk8s_expand.runs.unfinished_removals import find_left_out
 
 
 class CheckedPlan(NamedTuple):
@@ -70,7 +69,7 @@ def plan_and_check(
 
     ``select_plan``, if given, reduces the computed plan to the part that is to be run.
     """
-    names, skipped = select_nodes(cluster, snapshot, settings, request)
+    names, skipped = select_nodes(cluster, snapshot, settings, request, refuse)
     nodes = settings.select_nodes(names)
     refuse(cluster_checks.check_cluster(cluster, snapshot, settings, nodes, earlier_jobs))
 
@@ -125,8 +124,8 @@ def preview_expansion(
         )
         if save:
             # A report must not have this advice, because its run may have undone the removal.
-            removals = describe_removals(cluster, plan.removals, clock.now())
-            warnings += [each for each in removals if each.node not in skipped]
+            works = describe_unfinished(cluster, plan.unfinished, clock.now())
+            warnings += [each for each in works if each.node not in skipped]
         if not preflight:
             warnings += unverified_hosts.predict_rejections(
                 cluster.opts, settings, plan.hosts_to_check, is_declared=not request.overrides
@@ -153,7 +152,11 @@ def serialize_plan(plan: Plan, settings: Settings, request: ExpandRequest) -> Pr
 
 
 def select_nodes(
-    cluster: ClusterContext, snapshot: ClusterSnapshot, settings: Settings, request: ExpandRequest
+    cluster: ClusterContext,
+    snapshot: ClusterSnapshot,
+    settings: Settings,
+    request: ExpandRequest,
+    refuse: Refuse,
 ) -> tuple[tuple[str, ...] | None, dict[str, Problem]]:
     """Return the nodes to work on (None for all), and why other selected ones are skipped.
 
@@ -161,7 +164,10 @@ def select_nodes(
     """
     names = request.selection.resolve(settings)
     selected = settings.nodes if names is None else names
-    left_out = find_left_out(read_journal(cluster.kube), snapshot.nodes, settings.nodes)
+    record = read_journal(cluster.kube)
+    left_out = unfinished.find_left_out(record, snapshot.nodes, settings.nodes)
     exact = set(request.selection.nodes or ())
+    works = unfinished.select_open(record, snapshot.nodes, settings.nodes)
+    refuse(unfinished.check_not_rebooting(sorted(exact), works))
     skipped = {name: left_out[name] for name in selected if name in left_out and name not in exact}
     return tuple(name for name in selected if name not in skipped) if skipped else names, skipped

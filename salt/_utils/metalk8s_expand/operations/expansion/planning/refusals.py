@@ -23,10 +23,11 @@ from metalk8s_expand.platform.errors import ConflictError, ExpandError, QuorumEr
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE, NodeObject
 from metalk8s_expand.platform.messages import Command, Hint, Problem, Text, label_with_node
-from metalk8s_expand.runs.journal.reader import read_journal
+from metalk8s_expand.runs.journal.reader import read_down, read_journal
 from metalk8s_expand.runs.options import RunOptions
 from metalk8s_expand.runs.plans import build_rejection
 from metalk8s_expand.runs.steps import StepName
+from metalk8s_expand.runs.unfinished import discount
 
 INITIAL_CLUSTER_FLAG = "--initial-cluster="
 MIN_VOTERS_FOR_RESTART = 3
@@ -103,7 +104,7 @@ def find_error(
         "a deployment may restart an etcd voter that the quorum needs, so nothing was started",
         code="voter-restart-unsafe",
         problems=problems,
-        hint=_choose_hint(members, first),
+        hint=_choose_hint(discount(members, read_down(cluster.kube)), first),
         log=verification.LOG_LOCATION,
     )
 
@@ -133,6 +134,7 @@ def find_problems(
     they are deployed one at a time.
     """
     etcd_plans = [node_plan for node_plan in node_plans if node_plan.deploys_etcd]
+    members = discount(members, read_down(cluster.kube)) if etcd_plans else ()
     problems: list[Problem] = []
     for node_plan in etcd_plans:
         member = find_by_peer_url(members, etcd_members.format_peer_url(node_plan.node.address))
