@@ -457,6 +457,7 @@ MEANINGS = {
         "The master's pillar compiled with errors, so the deployment cannot be rendered."
     ),
     "pillar-invalid": "A pillar cannot be compiled. The problems name the file.",
+    "plan-applied": "A run with this digest has succeeded, so it approves nothing more.",
     "plan-changed": "The cluster or the declaration has changed since the plan was made.",
     "plan-rejected": "The plan is refused, so nothing was started. The problems list every reason.",
     "planes-no-address": (

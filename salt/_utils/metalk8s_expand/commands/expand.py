@@ -48,7 +48,8 @@ def plan(ctx: CommandContext, arguments: Mapping[str, Any]) -> Result:
     preview = preview_expansion(
         ctx.cluster, settings, request, options, ctx.clock, ctx.progress, preflight
     )
-    command = build_expand_command(request, options, plan=preview.plan.digest[:SHORT_DIGEST_LENGTH])
+    digest = preview.saved["digest"][:SHORT_DIGEST_LENGTH]
+    command = build_expand_command(request, options, plan=digest)
     return ctx.render(lambda _: render_plan(preview, command, options.verbose), preview.as_dict())
 
 

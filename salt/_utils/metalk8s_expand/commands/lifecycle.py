@@ -128,7 +128,7 @@ def run_and_report(ctx: CommandContext, action: Action) -> Result:
     settings = action.read_settings(ctx)
     scope = action.build_scope(ctx, settings)
     # ``confirm`` is up to whoever resumes the run.
-    resume = partial(action.build_command, confirm=False, plan=action.options.plan)
+    resume = partial(action.build_command, confirm=False)
     attempt = Attempt(ctx.opts, action.title, ctx.progress.started, resume().text)
 
     def begin(run: RunContext) -> None:
@@ -153,7 +153,7 @@ def run_and_report(ctx: CommandContext, action: Action) -> Result:
         _save_failure(ctx, attempt, error)
     else:
         if not report["retcode"]:
-            approvals.finish(ctx.opts, action.options.plan)
+            approvals.finish(ctx.opts, action.options.plan, report)
         return report
     raise error
 
@@ -206,6 +206,7 @@ def _execute(ctx: CommandContext, action: Action, settings: Settings, run: RunCo
         with run.keep_alive(interruptible=True):
             settings = action.read_settings(ctx)
 
+    run.workloads.is_approved = bool(action.options.plan)
     result = _add_losses(run, _collect_results(action.execute(run, settings)))
 
     cluster: ClusterChangeData = {"before": result.cluster_before, "after": None}

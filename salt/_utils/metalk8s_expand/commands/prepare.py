@@ -67,8 +67,7 @@ class Prepare(Expand):
             plan = planner.plan_and_check(
                 cluster, snapshot, settings, request, options.plan, ctx.clock, errors.append
             )
-            saved = serialize_plan(plan, settings, request)
-            approvals.save(ctx.opts, plan.kind, saved)
+            saved = approvals.offer(ctx.opts, plan.kind, serialize_plan(plan, settings, request))
             checked: Plan = plan
             hosts = PreflightResult()
             if options.dry_run:
@@ -79,7 +78,7 @@ class Prepare(Expand):
                 checked = planner.reject_former_nodes(plan, hosts.former_nodes)
                 errors.append(checked.rejection)
                 # The run compares the digest before it checks the hosts.
-                saved = {**serialize_plan(checked, settings, request), "digest": plan.digest}
+                saved = {**serialize_plan(checked, settings, request), "digest": saved["digest"]}
         error = next(filter(None, errors), None)
         preview = ExpansionPreview(checked, saved, error, plan.warnings, hosts, options.dry_run)
         return Preview(preview.as_dict(), partial(render_plan, preview), error, bool(checked.waves))

@@ -74,8 +74,7 @@ class RebootNode:
 
     def preview(self, ctx: CommandContext, settings: Settings) -> Preview:
         plan, error = self._plan(ctx.cluster, settings, ctx.clock)
-        data = plan.as_dict()
-        approvals.save(ctx.opts, plan.kind, data)
+        data = approvals.offer(ctx.opts, plan.kind, plan.as_dict())
         data["refusal"] = error.as_dict() if error else None
         return Preview(data, partial(_render_plan, plan, error), error, bool(plan.nodes))
 

@@ -173,7 +173,9 @@ class Drain:
                 # What has recovered at an earlier poll may have failed since.
                 if waiting != self.disturbance.awaited:
                     reasons = self._find_shortages(self.disturbance.awaited)
-            waiting = {owner: self.disturbance.workloads[owner] for owner in reasons}
+            waiting = {
+                each: old for each, old in self.disturbance.awaited.items() if each in reasons
+            }
             self.save()
             if not reasons:
                 return None
@@ -220,9 +222,8 @@ class Drain:
         """Return the operator's choices, starting with the harmless ones."""
         if not losses:
             return None
-        arguments: dict[str, object] = {"accept_loss": self.consent.widen(losses), "plan": None}
-        if self.consent.approved is not None:
-            arguments["dry_run"] = True
+        is_reviewed = self.consent.approved is not None
+        arguments = {"accept_loss": self.consent.widen(losses), "dry_run": is_reviewed}
         way_back = "; or, to put the node back into service with its data: "
         return Hint(
             "fix the cause and run the same command again",

@@ -98,8 +98,8 @@ class RunOptions:
     # Show the plan and prompt the operator before starting. An operator who asked for a prompt
     # expects one from a suggested command, too.
     confirm: bool = False
-    # Run only the plan whose digest starts with this. It does not approve any other command.
-    plan: str | None = option(None, parse_digest, is_suggested=False)
+    # Run only the plan whose digest starts with this. A suggested command must not do more, either.
+    plan: str | None = option(None, parse_digest)
 
 
 def parse_options(declaration: Callable[..., T], arguments: Mapping[str, object]) -> T:
@@ -124,6 +124,9 @@ def collect_arguments(*options: object, **overrides: object) -> dict[str, object
         if _get_option(entry).is_suggested and value != entry.default:
             arguments[entry.name] = value
     arguments.update(overrides)
+    if arguments.get("dry_run"):
+        # A preview is for a new approval.
+        arguments.pop("plan", None)
     return {name: value for name, value in arguments.items() if value != defaults[name]}
 
 

@@ -106,7 +106,7 @@ class BasePlan(ABC):
 
     def _hash(self, content: SavedPlan) -> str:
         decisions = {(each.node, each.subject, each.value) for each in self.list_decisions(content)}
-        losses = {loss.key for loss in self.accepted_losses if loss.needs_consent}
+        losses = {(*loss.key, loss.count) for loss in self.accepted_losses if loss.needs_consent}
         return compute_digest({"decisions": sorted(decisions), "losses": sorted(losses)})
 
     def differences(self, before: SavedPlan, has_begun: bool = False) -> list[Problem]:

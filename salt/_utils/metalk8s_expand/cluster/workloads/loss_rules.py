@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import re
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
@@ -91,6 +93,7 @@ class LossData(TypedDict):
     name: str
     subject: str
     what: str
+    count: int
     detail: str
     commands: list[str]
 
@@ -114,6 +117,8 @@ class Loss:
     needs_consent: bool = True
     # Set if the drain can avoid it by waiting. It then refuses no plan.
     wait: BlockedPod | None = None
+    # How many of its Pods suffer it.
+    count: int = 1
 
     @property
     def key(self) -> LossKey:
@@ -130,6 +135,7 @@ class Loss:
             "name": self.name,
             "subject": self.subject,
             "what": self.what,
+            "count": self.count,
             "detail": str(self.detail),
             "commands": serialize_commands(self.detail),
         }
@@ -145,6 +151,15 @@ def format_scope(workload: Owner) -> str:
     return format_name(f"{workload.namespace}/{name}")
 
 
+def merge(losses: Iterable[Loss]) -> list[Loss]:
+    """Return one loss for each key, with the sum of the counts."""
+    merged: dict[LossKey, Loss] = {}
+    for loss in losses:
+        count = merged[loss.key].count if loss.key in merged else 0
+        merged[loss.key] = replace(loss, count=loss.count + count)
+    return list(merged.values())
+
+
 def build_loss(code: LossCode, node: str, workload: Owner, what: str, **fields: Any) -> Loss:
     scope = format_scope(workload)
     return replace(Loss(code, node, scope, str(workload), what, scope=scope), **fields)
@@ -158,13 +173,13 @@ class Consent:
     patterns: str | None = None
     # The names of the flags that are set.
     flags: frozenset[str] = frozenset()
-    # The losses of the plan, if the operator has approved one. No other is accepted then.
-    approved: frozenset[LossKey] | None = None
+    # The counts of the plan's losses, if the operator has approved one. No more is accepted then.
+    approved: Mapping[LossKey, int] | None = None
 
     def covers(self, loss: Loss) -> bool:
         if not loss.needs_consent:
             return True
-        if self.approved is not None and loss.key not in self.approved:
+        if self.approved is not None and loss.count > self.approved.get(loss.key, 0):
             return False
         return self._names(loss)
 
@@ -176,7 +191,7 @@ class Consent:
 
     def limit_to(self, planned: Iterable[Loss]) -> Consent:
         """Return the consent of a run with an approval, whose plan has these accepted losses."""
-        return replace(self, approved=frozenset(loss.key for loss in planned))
+        return replace(self, approved={loss.key: loss.count for loss in merge(planned)})
 
     def widen(self, losses: Iterable[Loss]) -> str | None:
         """Return the narrowest value of ``accept_loss`` that also covers these losses."""
@@ -193,9 +208,11 @@ class Consent:
 
 def _matches(loss: Loss, pattern: str) -> bool:
     """A glob for namespaces, such as ``*-dev``, must not match the workload ``prod/api-dev``."""
-    if ":" in pattern:
-        return fnmatchcase(loss.name, pattern)
-    return fnmatchcase(loss.scope if "/" in pattern else loss.scope.partition("/")[0], pattern)
+    scope, separator, _ = pattern.partition(":")
+    is_in_scope = fnmatchcase(loss.scope if "/" in scope else loss.scope.partition("/")[0], scope)
+    if not separator:
+        return is_in_scope
+    return fnmatchcase(loss.name, pattern) and (is_in_scope or not loss.name.endswith(DATA_SUFFIX))
 
 
 def describe_losses(losses: Iterable[Loss]) -> list[Problem]:
@@ -205,7 +222,11 @@ def describe_losses(losses: Iterable[Loss]) -> list[Problem]:
         groups.setdefault(loss.subject, []).append(loss)
     rows = []
     for subject, group in groups.items():
-        details = {loss.what: loss.detail for loss in group}
+        # An operator reads one row for all nodes.
+        totals = merge(replace(loss, node="") for loss in group)
+        details = {
+            each.what + f" ({each.count} times)" * (each.count > 1): each.detail for each in totals
+        }
         plain = ", ".join(what for what in details if not details[what]).replace(", loses ", ", ")
         parts: list[Text] = [
             plain,
@@ -220,16 +241,18 @@ def describe_losses(losses: Iterable[Loss]) -> list[Problem]:
 
 def find_unapproved(losses: Iterable[Loss], approved: Iterable[Mapping[str, Any]]) -> list[Problem]:
     """Describe the losses that need consent, and that a stored plan does not list."""
-    keys = {(each["node"], each["name"], each["what"]) for each in approved}
-    new = [loss for loss in losses if loss.needs_consent and loss.key not in keys]
+    counts: dict[LossKey, float] = defaultdict(int)
+    for each in approved:
+        # A plan of 0.7.0 has no counts.
+        counts[each["node"], each["name"], each["what"]] += each.get("count", math.inf)
+    new = [loss for loss in losses if loss.needs_consent and loss.count > counts[loss.key]]
     return [to_problem(Hint("a loss that it did not show: ", row)) for row in describe_losses(new)]
 
 
 def load_loss(data: LossData) -> Loss:
     detail = load_hint(data["detail"], data["commands"])
-    return Loss(
-        LossCode(data["code"]), data["node"], data["name"], data["subject"], data["what"], detail
-    )
+    names = data["node"], data["name"], data["subject"], data["what"]
+    return Loss(LossCode(data["code"]), *names, detail, count=data.get("count", 1))
 
 
 class ClaimReference(TypedDict, total=False):

@@ -116,7 +116,7 @@ def predict_losses(
             )
             for each in found
         ]
-    unique = {name: list({each.key: each for each in losses[name]}.values()) for name in losses}
+    unique = {name: loss_rules.merge(losses[name]) for name in losses}
     return Prediction(unique, placed.unschedulable, staying)
 
 
@@ -194,7 +194,7 @@ def find_losses(
     if departure.is_dead:
         losses = [replace(loss, needs_consent=False) for loss in losses]
     moving = [pod for pod in pods if format_pod_name(pod) not in confined]
-    return [*_find_volume_losses(kube, departure, moving, list_nodes), *losses]
+    return loss_rules.merge([*_find_volume_losses(kube, departure, moving, list_nodes), *losses])
 
 
 def _fails_job(kube: Kube, owner: Owner, pods: Sequence[PodObject], evicted_count: int) -> bool:

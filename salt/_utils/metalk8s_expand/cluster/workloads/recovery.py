@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -47,17 +48,25 @@ class WorkloadWatch:
     # The evictions that are under way. A Job's status counts those of a drain that has ended.
     evictions: Counter[Owner] = field(default_factory=Counter)
     accepted: dict[LossKey, Loss] = field(default_factory=dict)
-    _given_up: set[str] = field(default_factory=set)
+    # Whether a plan was approved. A workload may then lose only as many Pods as that has shown.
+    is_approved: bool = False
+    # How many Pods each scope may lack.
+    _spare: dict[str, float] = field(default_factory=dict)
 
     def accept(self, losses: Iterable[Loss]) -> None:
-        """Record losses for the report. No drain waits for the workloads that they end."""
+        """Record losses for the report. No drain waits for the Pods that they end."""
         for loss in losses:
+            if loss.ends_workload and loss.key not in self.accepted:
+                # A loss that waiting could have avoided is one of the whole workload.
+                count = loss.count if self.is_approved and not loss.wait else math.inf
+                self._spare[loss.scope] = self._spare.get(loss.scope, 0) + count
             self.accepted.setdefault(loss.key, loss)
-            if loss.ends_workload:
-                self._given_up.add(loss.scope)
+
+    def count_spare(self, workload: Owner) -> float:
+        return self._spare.get(format_scope(workload), 0)
 
     def is_given_up(self, workload: Owner) -> bool:
-        return format_scope(workload) in self._given_up
+        return self.count_spare(workload) == math.inf
 
     def add_baselines(
         self,
@@ -91,11 +100,14 @@ class WorkloadWatch:
             count = sum(is_working(pod) for pod in replicas if get_pod_identity(pod) not in leaving)
             count += sum(is_dead or is_up(pod) for pod in groups[owner])
             # It may be short at the moment, because another node is being drained.
-            others = [self.disturbances[each].workloads.get(owner) for each in self.recovering]
+            spare = self.count_spare(owner)
+            nodes = self.disturbances if spare else self.recovering
+            others = [self.disturbances[each].workloads.get(owner) for each in nodes]
             others.append(recorded.get(owner))
             count = max([count, *(each.working for each in others if each and each.is_awaited)])
             is_awaited = not (is_dead or self.is_given_up(owner))
-            recorded[owner] = Baseline(selectors[owner], count, is_awaited)
+            spare = max(spare, recorded[owner].spare if owner in recorded else 0)
+            recorded[owner] = Baseline(selectors[owner], count, is_awaited, int(min(spare, count)))
         if recorded:
             self.recovering.add(node)
         for owner in groups:

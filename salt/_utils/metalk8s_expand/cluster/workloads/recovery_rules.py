@@ -24,13 +24,7 @@ from metalk8s_expand.cluster.workloads.drain_rules import (
     is_up,
     quote,
 )
-from metalk8s_expand.cluster.workloads.loss_rules import (
-    WILL_NOT_RETURN,
-    Loss,
-    LossCode,
-    build_loss,
-    format_scope,
-)
+from metalk8s_expand.cluster.workloads.loss_rules import Loss, LossCode, build_loss, format_scope
 from metalk8s_expand.platform.kubernetes.objects import (
     JsonMapping,
     NodeObject,
@@ -68,6 +62,8 @@ class Baseline(NamedTuple):
     working: int
     # False if its loss is accepted.
     is_awaited: bool = True
+    # How many of the working Pods an approved plan gives up.
+    spare: int = 0
 
 
 @dataclass
@@ -82,7 +78,11 @@ class Disturbance:
 
     @property
     def awaited(self) -> dict[Owner, Baseline]:
-        return {owner: each for owner, each in self.workloads.items() if each.is_awaited}
+        return {
+            owner: each._replace(working=each.working - each.spare, spare=0)
+            for owner, each in self.workloads.items()
+            if each.is_awaited
+        }
 
     def serialize(self) -> str:
         workloads = [[*owner, *baseline] for owner, baseline in self.workloads.items()]
@@ -99,8 +99,7 @@ def load_disturbance(node_obj: NodeObject, is_open: bool = False) -> Disturbance
             get_annotations(node_obj)[DISTURBANCE_ANNOTATION]
         )
         workloads = {
-            Owner(*map(sanitize, names)): Baseline(str(selector), int(count), bool(is_awaited))
-            for *names, selector, count, is_awaited in entries
+            Owner(*map(sanitize, each[:4])): _parse_baseline(*each[4:]) for each in entries
         }
         record = Disturbance(float(checked_until), cordoned_by, workloads)
     except (KeyError, TypeError, ValueError, OverflowError, RecursionError):
@@ -109,6 +108,10 @@ def load_disturbance(node_obj: NodeObject, is_open: bool = False) -> Disturbance
     is_valid = all(_NAMESPACE.fullmatch(owner.namespace) for owner in workloads)
     has_own_cordon = cordon.is_cordoned(node_obj) and is_current
     return record if is_valid and (is_open or has_own_cordon) else None
+
+
+def _parse_baseline(selector: object, working: int, is_awaited: object, *numbers: int) -> Baseline:
+    return Baseline(str(selector), int(working), bool(is_awaited), *map(int, numbers))
 
 
 def is_working(pod: PodObject) -> bool:
@@ -159,7 +162,7 @@ def build_shortage_loss(node: str, workload: Owner, reason: str) -> Loss:
     scope = format_scope(workload)
     hint = f"repair it, or add accept_loss={scope}"
     wait = BlockedPod(scope, Cause.REPLICA, f"it lacks a Pod since a drain: {reason}", hint)
-    return build_loss(LossCode.WORKLOAD, node, workload, WILL_NOT_RETURN, detail=reason, wait=wait)
+    return build_loss(LossCode.WORKLOAD, node, workload, "lacks Pods", detail=reason, wait=wait)
 
 
 def describe_shortage(workload: Owner, reason: str) -> Problem:

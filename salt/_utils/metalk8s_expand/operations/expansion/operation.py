@@ -141,7 +141,7 @@ class Expansion(Operation):
         return (
             bool(drain_rules.select_daemon_set_pods([pod]))
             or drain_rules.tolerates_cordon(pod)
-            or self.run.workloads.is_given_up(drain_rules.get_workload(pod))
+            or self.run.workloads.count_spare(drain_rules.get_workload(pod)) > 0
         )
 
     def is_prepared(self, name: str) -> bool:

@@ -81,7 +81,10 @@ def drain_node(expansion: Expansion, node: NodeSpec) -> Task[str]:
         Departure(update.before, ()),
         consent,
         expansion.plan.drain_timeout_s,
-        Hint("declare its previous labels and taints, and run ", run.build_command(plan=None)),
+        Hint(
+            "declare its previous labels and taints, and run ",
+            run.build_command(dry_run=bool(expansion.options.plan)),
+        ),
         lambda: expansion.future_nodes,
         update.displaces,
     )

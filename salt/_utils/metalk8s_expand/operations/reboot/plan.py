@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
@@ -49,6 +49,8 @@ class NodeRebootPlan:
     record: RebootRecord
     # Whether an earlier run has ended its boot, as far as the minion tells.
     is_rebooted: bool
+    # The boot that the request ends.
+    boot_id: str
     # Where the operator's state is. None if there is none.
     saltenv: str | None
     # Those of all its Pods, and of each staying Pod by its name.
@@ -103,7 +105,8 @@ class RebootPlan(BasePlan):
 
     @property
     def terms(self) -> object:
-        return [self.request.key, self.request.options.max_parallel]
+        # They are all decisions.
+        return None
 
     @property
     def accepted_losses(self) -> list[Loss]:
@@ -132,6 +135,8 @@ class RebootPlan(BasePlan):
             "nodes": [
                 {
                     "node": node.name,
+                    "uid": node.record.uid,
+                    "boot_id": node.boot_id,
                     "roles": list(node.roles),
                     "steps": [PlannedStep(step, step.purpose).as_dict() for step in node.steps],
                     "staying_pods": sorted(node.staying),
@@ -153,17 +158,20 @@ class RebootPlan(BasePlan):
         yield from (Decision("", mode) for mode in MODES if plan.get(mode))
         for node in plan["nodes"]:
             yield Decision(node["node"], "its reboot", ",".join(node["roles"]))
+            for key in {"uid", "boot_id"}.intersection(node):
+                yield Decision(node["node"], f"its {key}", node[key], is_optional=True)
+            if any(step["name"] == StepName.DRAIN for step in node["steps"]):
+                yield Decision(node["node"], "its drain")
             for pod in node["staying_pods"]:
                 # The drains of a begun plan move Pods to the later nodes.
                 yield Decision(node["node"], f"stopping {pod}", may_lapse=True, may_arise=True)
 
-    def differences(self, before: SavedPlan, has_begun: bool = False) -> list[Problem]:
-        """A begun plan also covers a command for some of its nodes, and losses that have moved."""
-        if "request" not in before:
-            return super().differences(before)
-        shown = {(each["name"], each["what"]) for each in self.list_shown_losses(before)}
-        moved = [each.as_dict() for each in self.accepted_losses if each.key[1:] in shown]
-        return super().differences({**before, "accepted_losses": moved}, has_begun=True)
+    @staticmethod
+    def list_shown_losses(plan: SavedPlan) -> list[Mapping[str, Any]]:
+        """The drains of a begun plan move Pods, and so their losses, to its later nodes."""
+        losses = plan["accepted_losses"]
+        names = plan.get("names")
+        return [{**each, "node": name} for each in losses for name in names] if names else losses
 
 
 def plan_reboots(
@@ -195,7 +203,7 @@ def plan_reboots(
             problems = plan.refusals if request.is_named(name) else plan.unreachable
             problems.append(label_with_node("minion-unreachable", name, reason))
         elif name in needed or record.has_begun:
-            plan.nodes.append(_plan_node(cluster, plan, name, is_rebooted, clock))
+            plan.nodes.append(_plan_node(cluster, plan, name, None if is_rebooted else boot, clock))
             plan.nodes[-1].steps = [each for each in steps if plan.nodes[-1].needs(each.name)]
         else:
             records[name] = replace(record, is_done=True)
@@ -290,8 +298,10 @@ def _explain_exclusion(
 
 
 def _plan_node(
-    cluster: ClusterContext, plan: RebootPlan, name: str, is_rebooted: bool, clock: Clock
+    cluster: ClusterContext, plan: RebootPlan, name: str, boot: boots.Boot | None, clock: Clock
 ) -> NodeRebootPlan:
+    """``boot`` is None if an earlier run has ended it."""
+    is_rebooted, record = boot is None, plan.records[name]
     kube, node, sls = cluster.kube, plan.all_nodes[name], plan.request.options.sls
     saltenvs = ("base", format_saltenv(get_labels(node).get(VERSION_LABEL, "")))
     saltenv = next((each for each in saltenvs if sls and cluster.files.has_sls(sls, each)), None)
@@ -309,4 +319,5 @@ def _plan_node(
     plan.refusals += guards.find_budget_problems(kube, name, prediction.staying)
     staying = {format_pod_name(pod): get_workload(pod) for pod in prediction.staying}
     workloads = set(map(get_workload, pods))
-    return NodeRebootPlan(node, plan.records[name], is_rebooted, saltenv, workloads, staying)
+    boot_id = boot.id if boot else record.boot_id
+    return NodeRebootPlan(node, record, is_rebooted, boot_id, saltenv, workloads, staying)

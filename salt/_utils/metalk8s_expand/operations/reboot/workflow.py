@@ -53,7 +53,9 @@ def execute_reboots(run: RunContext, settings: Settings, plan: RebootPlan) -> Op
         run_task(_recheck(batch, batch.done), run.clock)
     remaining = () if batch.errors else tuple(batch.skipped)
     for each in plan.unreachable:
-        hint = Hint("once it does: ", plan.request.build_rest([str(each.node)]))
+        # The plan has left the node out, so its approval cannot cover it.
+        command = plan.request.build_rest([str(each.node)], dry_run=bool(options.plan))
+        hint = Hint("once it does: ", command)
         batch.errors[str(each.node)] = UnreachableError(each.message, code=each.code, hint=hint)
     if not batch.errors and not remaining:
         _close_requests(run, plan.request.key)
@@ -67,7 +69,7 @@ def execute_reboots(run: RunContext, settings: Settings, plan: RebootPlan) -> Op
     result = OperationResult(batch.build_report(reports), not plan.nodes, [], details, before)
     if not remaining:
         return result
-    command = plan.request.build_rest(remaining, plan=options.plan)
+    command = plan.request.build_rest(remaining)
     stop = StoppedError(batch.skipped[remaining[0]], hint=Hint("for the other nodes: ", command))
     return result.with_details({"command": command.text}).with_failure(stop)
 

@@ -33,7 +33,7 @@ from metalk8s_expand.operations.registration.blockers import (
     SchedulingChange,
 )
 from metalk8s_expand.platform.errors import ConflictError, ErrorData, ExpandError, SettingsError
-from metalk8s_expand.platform.kubernetes.objects import PodObject
+from metalk8s_expand.platform.kubernetes.objects import PodObject, get_uid
 from metalk8s_expand.platform.messages import (
     Command,
     Hint,
@@ -107,6 +107,8 @@ class NodePlanData(TypedDict):
     """The plan for one node; see ``NodePlan``."""
 
     node: str
+    # That of its Node, if it is deployed.
+    uid: str | None
     address: str
     profile: str | None
     roles: list[str]
@@ -335,6 +337,7 @@ class NodePlan:
         reasons = [step.reason for step in self.steps]
         return {
             "node": self.node.name,
+            "uid": get_uid(self.update.before) if self.update and self.is_deployed else None,
             "address": self.node.address,
             "profile": self.node.profile,
             "roles": list(self.node.roles),
@@ -756,6 +759,8 @@ def _list_node_decisions(node: Mapping[str, Any]) -> Iterator[Decision]:
         yield Decision(name, ADDITION)
         if etcd_join := node.get("adjustments", {}).get("etcd_join"):
             yield Decision(name, "its way to join etcd", str(etcd_join))
+    if node.get("uid"):
+        yield Decision(name, "its Node", node["uid"], is_optional=True)
     for step in steps:
         yield Decision(name, f"the step {step}", may_arise=step not in DISRUPTIVE_STEPS)
     # The key "ssh" already has the values of these annotations, regardless of their spelling.

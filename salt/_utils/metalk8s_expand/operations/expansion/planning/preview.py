@@ -132,7 +132,7 @@ def preview_expansion(
             )
         saved = serialize_plan(plan, settings, request)
         if save:
-            approvals.save(cluster.opts, plan.kind, saved)
+            saved = approvals.offer(cluster.opts, plan.kind, saved)
         if adds_etcd_member(plan):
             errors.append(predict_failure(settings.etcd_snapshot, snapshot.members or ()))
         hosts = PreflightResult()
