@@ -113,7 +113,7 @@ class DnsGuard:
             left = [each for each in replicas if get_pod_identity(each) not in self._released]
             is_last = sum(map(is_up, left)) <= 1
             obj = owners.read_owner(kube, owner) if is_last else None
-            if obj is not None and is_short(baselines[owner], left, obj):
+            if obj is not None and is_short(baselines[owner]._replace(ready_s=0), left, obj, 0):
                 held[uid] = explain_shortage(left, obj, {})
             else:
                 self._released.add(uid)

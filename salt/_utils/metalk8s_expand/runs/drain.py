@@ -194,7 +194,7 @@ class Drain:
 
         wait = Wait(
             "the disturbed workloads to have as many Ready Pods as before",
-            self.timeout_s,
+            self.timeout_s + max((each.ready_s for each in waiting.values()), default=0),
             interval=POLL_INTERVAL_S,
             node=self.node,
             explain=explain,

@@ -170,14 +170,16 @@ def _describe(pod: PodObject, warning: Mapping[str, Any]) -> str:
     if status.get("phase") == "Failed":
         return f"has failed: {quote(status) or explain_failure(pod)}"
     if not (pod.get("spec") or {}).get("nodeName"):
-        verdict = quote(_get_condition(pod, "PodScheduled")) or "no scheduler has handled it"
+        verdict = quote(get_condition(pod, "PodScheduled")) or "no scheduler has handled it"
         return f"is Pending: {verdict}"
     if failure := explain_failure(pod) or _explain_restart(pod):
         return f"is failing: {failure}"
+    if is_ready(pod):
+        return "has only just become Ready"
     event = "" if warning.get("reason") == "FailedScheduling" else quote(warning)
     if warning.get("reason") in _OUTPUT_EVENTS:
         event = ":".join(event.split(":")[:2])
-    detail = event or quote(_get_condition(pod, "Ready")) or "its kubelet has not reported it"
+    detail = event or quote(get_condition(pod, "Ready")) or "its kubelet has not reported it"
     return f"is not Ready: {detail}"
 
 
@@ -191,6 +193,6 @@ def _explain_restart(pod: PodObject) -> str:
     return ""
 
 
-def _get_condition(pod: PodObject, kind: str) -> Condition:
+def get_condition(pod: PodObject, kind: str) -> Condition:
     conditions = (pod.get("status") or {}).get("conditions") or ()
     return next((each for each in conditions if each.get("type") == kind), Condition())

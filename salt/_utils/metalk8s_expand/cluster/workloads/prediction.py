@@ -19,7 +19,6 @@ from metalk8s_expand.cluster.workloads.drain_rules import (
     find_controller,
     format_pod_name,
     get_workload,
-    is_up,
 )
 from metalk8s_expand.cluster.workloads.loss_rules import (
     WILL_NOT_RETURN,
@@ -34,6 +33,7 @@ from metalk8s_expand.cluster.workloads.loss_rules import (
     is_on_local_disk,
 )
 from metalk8s_expand.cluster.workloads.placement import UnschedulablePod, sum_resources
+from metalk8s_expand.cluster.workloads.readiness import was_up
 from metalk8s_expand.cluster.workloads.recovery_rules import build_shortage_loss, load_disturbance
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.kubernetes.client import Kube, find_rejection
@@ -103,7 +103,7 @@ def predict_losses(
         found = list(loss_rules.find_pod_losses(node, pod)) if cause else []
         reason = rejections.get(workload) or reasons.get(format_pod_name(pod))
         # A workload that is down already, or has been deleted, has nothing to lose.
-        is_new = is_up(pod) and format_scope(workload) not in explained
+        is_new = was_up(pod, clock.now()) and format_scope(workload) not in explained
         if reason and is_new and read_owner(workload) is not None:
             found.append(
                 build_loss(LossCode.WORKLOAD, node, workload, WILL_NOT_RETURN, detail=reason)

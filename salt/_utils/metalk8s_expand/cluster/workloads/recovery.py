@@ -10,19 +10,20 @@ from functools import cache, partial
 
 from metalk8s_expand.cluster.nodes.termination import is_terminating
 from metalk8s_expand.cluster.workloads import drain_rules, owners, recovery_rules
-from metalk8s_expand.cluster.workloads.drain_rules import (
-    Owner,
-    get_pod_identity,
-    get_workload,
-    is_up,
-)
+from metalk8s_expand.cluster.workloads.drain_rules import Owner, get_pod_identity, get_workload
 from metalk8s_expand.cluster.workloads.loss_rules import (
     Loss,
     LossKey,
     find_pod_losses,
     format_scope,
 )
-from metalk8s_expand.cluster.workloads.recovery_rules import Baseline, Disturbance, is_working
+from metalk8s_expand.cluster.workloads.readiness import was_up
+from metalk8s_expand.cluster.workloads.recovery_rules import (
+    Baseline,
+    Disturbance,
+    count_ready_s,
+    has_succeeded,
+)
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import JsonObject
@@ -83,6 +84,7 @@ class WorkloadWatch:
         """
         recorded = self.disturbances.setdefault(node, disturbance).workloads
         groups = drain_rules.group_by_owner(pods)
+        is_up = partial(was_up, now=clock.now())
         for owner in [each for each in groups if not (is_dead or any(map(is_up, groups[each])))]:
             # Nothing waits for it, but its next Pod may preempt others.
             recorded.setdefault(owner, Baseline("", 0, is_awaited=False))
@@ -97,7 +99,8 @@ class WorkloadWatch:
         }
         leaving = set(map(get_pod_identity, pods))
         for owner, replicas in _list_replicas(kube, selectors, clock).items():
-            count = sum(is_working(pod) for pod in replicas if get_pod_identity(pod) not in leaving)
+            staying = (pod for pod in replicas if get_pod_identity(pod) not in leaving)
+            count = sum(is_up(pod) or has_succeeded(pod) for pod in staying)
             count += sum(is_dead or is_up(pod) for pod in groups[owner])
             # It may be short at the moment, because another node is being drained.
             spare = self.count_spare(owner)
@@ -107,7 +110,13 @@ class WorkloadWatch:
             count = max([count, *(each.working for each in others if each and each.is_awaited)])
             is_awaited = not (is_dead or self.is_given_up(owner))
             spare = max(spare, recorded[owner].spare if owner in recorded else 0)
-            recorded[owner] = Baseline(selectors[owner], count, is_awaited, int(min(spare, count)))
+            recorded[owner] = Baseline(
+                selectors[owner],
+                count,
+                is_awaited,
+                int(min(spare, count)),
+                count_ready_s(objects[owner] or {}),
+            )
         if recorded:
             self.recovering.add(node)
         for owner in groups:
@@ -138,7 +147,10 @@ class WorkloadWatch:
         for node, disturbance in self.disturbances.items():
             for owner, baseline in disturbance.workloads.items():
                 if baseline.working > baselines.get(owner, Baseline("", 0)).working:
-                    baselines[owner] = baseline
+                    # A Pod that nothing has waited for may only just have started.
+                    baselines[owner] = (
+                        baseline if owner in self.stalled else baseline._replace(ready_s=0)
+                    )
                 nodes.setdefault(owner, []).append(node)
         return [
             {
@@ -168,7 +180,9 @@ def find_shortages(
     staying = {each: [pod for pod in replicas[each] if not is_leaving(pod)] for each in replicas}
 
     def is_short(owner: Owner, obj: JsonObject | None) -> bool:
-        return obj is not None and recovery_rules.is_short(baselines[owner], staying[owner], obj)
+        return obj is not None and recovery_rules.is_short(
+            baselines[owner], staying[owner], obj, clock.now()
+        )
 
     # An owner can only want fewer Pods than were counted, so most need not be read.
     doubtful = [owner for owner in replicas if is_short(owner, {})]
@@ -184,8 +198,13 @@ def find_shortages(
                 name, node = drain_rules.format_pod_name(pod), pod["spec"]["nodeName"]
                 cause = ", because it tolerates the cordon" * drain_rules.tolerates_cordon(pod)
                 return f"Pod {name} is on {node}{cause}"
+        baseline, obj = baselines[owner], objects.get(owner) or {}
+        if not recovery_rules.is_short(
+            baseline._replace(ready_s=0), staying[owner], obj, clock.now()
+        ):
+            return f"its Pods have not stayed Ready for {baseline.ready_s} s without a restart"
         events = warnings.get(owner.namespace, {})
-        return recovery_rules.explain_shortage(replicas[owner], objects.get(owner) or {}, events)
+        return recovery_rules.explain_shortage(replicas[owner], obj, events)
 
     unknown = {owner: "the API did not respond" for owner in baselines if owner not in replicas}
     return {owner: explain(owner) for owner in short} | unknown
@@ -250,7 +269,8 @@ def _count_survivors(kube: Kube, sample: PodObject, preempted_at: float) -> Base
         return Baseline("", 0)
     selector = owners.build_selector(owners.read_owner(kube, owner), sample)
     count = sum(
-        is_working(pod) and parse_timestamp(pod["metadata"]["creationTimestamp"]) < preempted_at
+        (drain_rules.is_up(pod) or has_succeeded(pod))
+        and parse_timestamp(pod["metadata"]["creationTimestamp"]) < preempted_at
         for pod in owners.list_pods(kube, owner.namespace, selector)
         if get_workload(pod) == owner
     )

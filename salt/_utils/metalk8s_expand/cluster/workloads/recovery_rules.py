@@ -1,6 +1,6 @@
 """Judge whether a workload has recovered from a drain, whatever its kind.
 
-It has if as many of its Pods are Ready as before, unless its owner wants fewer by now. Pods are
+It has if as many of its Pods stay Ready as before, unless its owner wants fewer by now. Pods are
 counted, because the owner's status is stale if its controller is down.
 """
 
@@ -21,10 +21,10 @@ from metalk8s_expand.cluster.workloads.drain_rules import (
     explain_pod,
     get_pod_identity,
     has_finished,
-    is_up,
     quote,
 )
 from metalk8s_expand.cluster.workloads.loss_rules import Loss, LossCode, build_loss, format_scope
+from metalk8s_expand.cluster.workloads.readiness import MIN_READY_S, has_stayed_up
 from metalk8s_expand.platform.kubernetes.objects import (
     JsonMapping,
     NodeObject,
@@ -64,6 +64,8 @@ class Baseline(NamedTuple):
     is_awaited: bool = True
     # How many of the working Pods an approved plan gives up.
     spare: int = 0
+    # How long a Pod must have been Ready to count.
+    ready_s: int = MIN_READY_S
 
 
 @dataclass
@@ -114,16 +116,20 @@ def _parse_baseline(selector: object, working: int, is_awaited: object, *numbers
     return Baseline(str(selector), int(working), bool(is_awaited), *map(int, numbers))
 
 
-def is_working(pod: PodObject) -> bool:
-    """A Pod that runs to completion may never be seen Ready."""
-    return is_up(pod) or _has_succeeded(pod)
+def count_ready_s(owner: JsonMapping) -> int:
+    seconds = _get_mapping(owner, "spec").get("minReadySeconds")
+    return max(MIN_READY_S, seconds if isinstance(seconds, int) else 0)
 
 
-def is_short(baseline: Baseline, pods: Sequence[PodObject], owner: JsonMapping) -> bool:
+def is_short(baseline: Baseline, pods: Sequence[PodObject], owner: JsonMapping, now: float) -> bool:
     needed = baseline.working
     if (wanted := _count_wanted(owner)) is not None:
-        needed = min(needed, wanted + sum(map(_has_succeeded, pods)))
-    return sum(map(is_working, pods)) < needed
+        needed = min(needed, wanted + sum(map(has_succeeded, pods)))
+    # A Pod that runs to completion may never be seen Ready.
+    return (
+        sum(has_stayed_up(pod, now, baseline.ready_s) or has_succeeded(pod) for pod in pods)
+        < needed
+    )
 
 
 def _count_wanted(owner: JsonMapping) -> int | None:
@@ -146,7 +152,7 @@ def explain_shortage(
     for condition in _list_true_conditions(owner):
         if condition["type"] in _FAILURE_CONDITIONS:
             return quote(condition)
-    unready = [pod for pod in pods if not (is_ready(pod) or _has_succeeded(pod))]
+    unready = [pod for pod in pods if not (is_ready(pod) or has_succeeded(pod))]
     if waiting := [pod for pod in unready if not is_terminating(pod)]:
         # An older one may have been broken all along.
         pod = max(waiting, key=lambda pod: (not has_finished(pod), _get_creation(pod)))
@@ -173,7 +179,7 @@ def _get_creation(pod: PodObject) -> str:
     return pod["metadata"].get("creationTimestamp", "")
 
 
-def _has_succeeded(pod: PodObject) -> bool:
+def has_succeeded(pod: PodObject) -> bool:
     return (pod.get("status") or {}).get("phase") == "Succeeded" and not is_terminating(pod)
 
 

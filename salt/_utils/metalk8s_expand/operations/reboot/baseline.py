@@ -10,8 +10,9 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts.boots import READ_FUNCTION
 from metalk8s_expand.cluster.nodes.cordon import describe_external_cordon
 from metalk8s_expand.cluster.workloads import drain_rules, loss_rules, owners
-from metalk8s_expand.cluster.workloads.drain_rules import format_pod_name, get_workload, is_up
+from metalk8s_expand.cluster.workloads.drain_rules import format_pod_name, get_workload
 from metalk8s_expand.cluster.workloads.placement import matches_any_term
+from metalk8s_expand.cluster.workloads.readiness import has_stayed_up, was_up
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject, get_name
 from metalk8s_expand.platform.messages import Problem, to_problem
@@ -29,7 +30,10 @@ done
 
 
 def read_baseline(
-    cluster: ClusterContext, node: NodeObject, volumes: Sequence[loss_rules.PersistentVolumeObject]
+    cluster: ClusterContext,
+    node: NodeObject,
+    volumes: Sequence[loss_rules.PersistentVolumeObject],
+    now: float,
 ) -> NodeBaseline:
     """``volumes`` are those of the whole cluster. One without a Pod may get one at any time."""
     pods = cluster.kube.list_node_pods(get_name(node))
@@ -44,7 +48,11 @@ def read_baseline(
         paths |= {v["hostPath"]["path"] for v in mounted if loss_rules.writes_to_host(pod, v)}
     mounts = _read_mounts(cluster, get_name(node), sorted(paths))
     return NodeBaseline(
-        {_name(pod): _get_container_id(pod) for pod in pods if pod not in evicted and is_up(pod)},
+        {
+            _name(pod): _get_container_id(pod)
+            for pod in pods
+            if pod not in evicted and was_up(pod, now)
+        },
         # A boot empties a tmpfs in any case.
         {path: mount for path, mount in mounts.items() if mount and "tmpfs" not in mount.split()},
         cordoned_by=describe_external_cordon(cluster.kube.node(get_name(node)) or {}),
@@ -52,14 +60,14 @@ def read_baseline(
 
 
 def find_regressions(
-    cluster: ClusterContext, name: str, baseline: NodeBaseline, is_rebooted: bool
+    cluster: ClusterContext, name: str, baseline: NodeBaseline, is_rebooted: bool, now: float
 ) -> Iterator[Problem]:
     pods = cluster.kube.list_node_pods(name)
     for subject, old_id in baseline.pods.items():
         own = [pod for pod in pods if _name(pod) == subject]
         # A Pod's status outlasts the reboot, until the kubelet gets to it.
         stale_id = old_id if is_rebooted and old_id else None
-        if any(is_up(pod) and _get_container_id(pod) != stale_id for pod in own):
+        if any(has_stayed_up(pod, now) and _get_container_id(pod) != stale_id for pod in own):
             continue
         kind, namespace, owner = re.split("[ /]", subject, maxsplit=2)
         daemon_set = drain_rules.Owner(namespace, "apps/v1", kind, owner)
@@ -68,8 +76,8 @@ def find_regressions(
             yield to_problem(f"{subject} worked on the node before: {reason}")
     for path, mount in _read_mounts(cluster, name, list(baseline.volumes)).items():
         if mount != baseline.volumes[path]:
-            now = f"on ({mount})" if mount else "missing"
-            message = f"the volume {path} was on ({baseline.volumes[path]}), and is now {now}"
+            place = f"on ({mount})" if mount else "missing"
+            message = f"the volume {path} was on ({baseline.volumes[path]}), and is now {place}"
             yield Problem("volume-not-mounted", message)
 
 

@@ -16,6 +16,7 @@ from metalk8s_expand.cluster.workloads import eviction
 from metalk8s_expand.cluster.workloads.drain_rules import format_pod_name
 from metalk8s_expand.cluster.workloads.loss_rules import Consent, Departure
 from metalk8s_expand.cluster.workloads.prediction import PERSISTENT_VOLUMES
+from metalk8s_expand.cluster.workloads.readiness import MIN_READY_S
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import has_succeeded
 from metalk8s_expand.deployments.health import pod_network, verification
 from metalk8s_expand.operations.pod_test.routes import BgpStartup
@@ -146,7 +147,9 @@ def guard(reboot: Reboot, step: StepName = StepName.GUARD) -> Task[str]:
 def record_baseline(reboot: Reboot) -> Task[str]:
     batch, node = reboot.batch, reboot.plan.node
     found = yield from reboot.call(
-        lambda: baseline.read_baseline(reboot.run.cluster, node, batch.volumes)
+        lambda: baseline.read_baseline(
+            reboot.run.cluster, node, batch.volumes, reboot.run.clock.now()
+        )
     )
     passes = None
     if health.is_ready(node):
@@ -376,7 +379,11 @@ def verify_node(reboot: Reboot) -> Task[str]:
 
     def find_regressions() -> Sequence[Problem]:
         with run.keep_alive():
-            return list(baseline.find_regressions(run.cluster, name, before, reboot.is_rebooted))
+            return list(
+                baseline.find_regressions(
+                    run.cluster, name, before, reboot.is_rebooted, run.clock.now()
+                )
+            )
 
     wait = Wait(
         "the node to work as before",
@@ -401,7 +408,7 @@ def verify_node(reboot: Reboot) -> Task[str]:
             hint = Hint(error.hint or RETRY_HINT, accept)
             raise type(error)(error.message, code=error.code, problems=error.problems, hint=hint)
         pod_test.start_new_round()
-    wait = replace(wait, hint=Hint(RETRY_HINT, accept))
+    wait = replace(wait, timeout=wait.timeout + MIN_READY_S, hint=Hint(RETRY_HINT, accept))
     yield from reboot.wait(StepName.VERIFY, wait, lambda: find_faults() or find_regressions())
     return "works as before"
 

@@ -216,8 +216,10 @@ class PodSpec(TypedDict, total=False):
 
 class ContainerStateDetails(TypedDict, total=False):
     exitCode: int
+    finishedAt: str
     message: str
     reason: str
+    startedAt: str
 
 
 class ContainerState(TypedDict, total=False):
