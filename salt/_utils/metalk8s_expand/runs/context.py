@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from metalk8s_expand.cluster import etcd_snapshot
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.coredns import DnsGuard
 from metalk8s_expand.cluster.etcd.snapshots import SnapshotReport
 from metalk8s_expand.cluster.workloads.recovery import WorkloadWatch
+from metalk8s_expand.cluster.workloads.replica_guard import ReplicaGuard
 from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.child_process import forbid_forks
 from metalk8s_expand.platform.clock import Clock, TickingClock
@@ -60,7 +60,7 @@ class RunContext:
     ensure_alone: Callable[[], None] = lambda: None
     # What all drains of the run share, whichever operation they belong to.
     workloads: WorkloadWatch = field(default_factory=WorkloadWatch)
-    dns: DnsGuard = field(default_factory=DnsGuard)
+    replicas: ReplicaGuard = field(default_factory=ReplicaGuard)
     # The waits that hold up many nodes for one cause, and are reported once, by its code.
     shared_waits: dict[str, WaitNotice] = field(default_factory=dict)
 

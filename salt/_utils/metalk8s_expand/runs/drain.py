@@ -13,7 +13,6 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from functools import partial
 
 from metalk8s_expand.cluster.nodes import cordon, health
 from metalk8s_expand.cluster.nodes.heartbeats import KubeletMonitor
@@ -309,8 +308,8 @@ class _Evictor:
         self._selections_left = 2
         self._next_eviction = self._clock.monotonic()
         self._deadline = self._clock.monotonic() + drain.timeout_s
-        # Why the last Ready replica of CoreDNS stays, by UID.
-        self._held: dict[str, str] = {}
+        # Why a replica stays for now, by UID.
+        self._held: dict[str, Loss] = {}
         # The Jobs that may finish first, because their eviction would be a loss.
         self._awaited: dict[str, list[Loss]] = {}
         # This drain's share of ``WorkloadWatch.evictions``.
@@ -338,10 +337,8 @@ class _Evictor:
     def awaited_losses(self) -> list[Loss]:
         """What the operator would have to accept for the Pods that are held back on purpose."""
         pods = self._get_pending_pods()
-        losses = [loss for pod in pods for loss in self._list_awaited(pod)]
-        held = [pod for pod in pods if get_pod_identity(pod) in self._held]
-        build = partial(recovery_rules.build_shortage_loss, self._drain.node)
-        return losses + [build(get_workload(pod), "") for pod in held]
+        held = filter(None, (self._held.get(get_pod_identity(pod)) for pod in pods))
+        return [*(loss for pod in pods for loss in self._list_awaited(pod)), *held]
 
     def advance(self) -> bool | Pending:
         """List the node's Pods once, and request or retry their evictions as needed.
@@ -488,10 +485,8 @@ class _Evictor:
             if not pods or not self._next_eviction <= now < self._deadline:
                 return
             self._record_workloads(pods)
-            self._held = self._run.dns.select_held(
-                self._kube, pods, self._drain.disturbance.awaited
-            )
-            pods = [pod for pod in pods if get_pod_identity(pod) not in self._held]
+            with self._run.keep_alive():
+                pods = self._release(pods)
             self._ensure_may_evict()
             self._evictions = Evictions(self._kube, pods)
             may_yield = self._drain.unfinished_evictions is not None
@@ -506,7 +501,7 @@ class _Evictor:
         for pod, result in results:
             self._rejections.pop(get_pod_identity(pod), None)
             if result.failed:
-                self._run.dns.keep(pod)
+                self._run.replicas.released.discard(get_pod_identity(pod))
         self._rejections |= explain_rejections(self._kube, results)
         if is_complete:
             self._evictions.join()
@@ -514,6 +509,20 @@ class _Evictor:
             has_failed = any(result.failed for _, result in results)
             pause = POLL_INTERVAL_S if self._held and not has_failed else EVICTION_RETRY_INTERVAL_S
             self._next_eviction = self._clock.monotonic() + pause
+
+    def _release(self, pods: Sequence[PodObject]) -> list[PodObject]:
+        """Return the Pods that may go now, and hold the others back."""
+        drain, guard, self._held = self._drain, self._run.replicas, {}
+        awaited = drain.disturbance.awaited
+        for pod in pods:
+            loss = guard.find_risk(self._kube, pod, awaited)
+            # CoreDNS is only given up by a plan, once it has failed to recover.
+            if loss and (loss.ends_workload or not drain.consent.covers(loss)):
+                self._held[get_pod_identity(pod)] = loss
+            else:
+                self._run.workloads.accept(filter(None, [loss]))
+                guard.released.add(get_pod_identity(pod))
+        return [pod for pod in pods if get_pod_identity(pod) not in self._held]
 
     def _ensure_may_evict(self) -> None:
         """Raise an error if the operator has asked the run to stop, or if it has lost its lock."""
@@ -529,9 +538,7 @@ class _Evictor:
             return awaited[0].wait
         uid = get_pod_identity(pod)
         if uid in self._held:
-            detail = f"it is the last Ready replica of CoreDNS: {self._held[uid]}"
-            name = drain_rules.format_pod_name(pod)
-            return BlockedPod(name, Cause.REPLICA, detail, "repair the other replica")
+            return self._held[uid].wait
         if uid not in self._rejections and self._clock.monotonic() >= self._deadline:
             return blocked_pods.explain_rejection(pod, None, UNFINISHED.message)
         return self._rejections.get(uid)

@@ -69,6 +69,14 @@ ADD_ON_SCRATCH = {
     "metalk8s-monitoring/prometheus-prometheus-operator-prometheus": ("config-out",),
 }
 INDEX_FAILURES = "batch.kubernetes.io/job-index-failure-count"
+# The volumes whose content is in the API, in an image or on another machine. A claim and a host
+# path have their own rules.
+_LASTING_VOLUMES = {
+    *("configMap", "downwardAPI", "image", "projected", "secret"),
+    *("cephfs", "fc", "glusterfs", "iscsi", "nfs", "rbd", "portworxVolume", "vsphereVolume"),
+    *("awsElasticBlockStore", "azureDisk", "azureFile", "cinder", "gcePersistentDisk"),
+    *("hostPath", "persistentVolumeClaim"),
+}
 # A host path of one of these types holds no data.
 _DATALESS_TYPES = ("Socket", "CharDevice")
 # An evicted container ends on SIGKILL or on SIGTERM.
@@ -155,8 +163,8 @@ def merge(losses: Iterable[Loss]) -> list[Loss]:
     """Return one loss for each key, with the sum of the counts."""
     merged: dict[LossKey, Loss] = {}
     for loss in losses:
-        count = merged[loss.key].count if loss.key in merged else 0
-        merged[loss.key] = replace(loss, count=loss.count + count)
+        first = merged.get(loss.key)
+        merged[loss.key] = replace(first, count=first.count + loss.count) if first else loss
     return list(merged.values())
 
 
@@ -357,6 +365,8 @@ class Departure:
     managed_volumes: Collection[str] = ()
     # Whether its host is gone. The Pods are then lost already, whatever the operator decides.
     is_dead: bool = False
+    # The Pods that their DaemonSet deletes from a node that stays. No drain evicts them.
+    daemons: Sequence[PodObject] = ()
     # Whether it only reboots, so that a Pod can wait for it.
     returns: bool = False
 
@@ -379,6 +389,11 @@ def ends_by_itself(pod: PodObject) -> bool:
     return pod["spec"].get("restartPolicy", "Always") != "Always"
 
 
+def may_not_be_replaced(pod: PodObject) -> bool:
+    """A custom controller may take the end of its Pod for the end of its work."""
+    return ends_by_itself(pod) and drain_rules.get_workload(pod).is_custom
+
+
 def find_pod_losses(node: str, pod: PodObject, keeps_host: bool = False) -> Iterator[Loss]:
     """Yield the losses that the Pod's own manifest shows.
 
@@ -394,15 +409,22 @@ def find_pod_losses(node: str, pod: PodObject, keeps_host: bool = False) -> Iter
     safe = {each.strip() for each in get_annotations(pod).get(SAFE_VOLUMES, "").split(",")}
     safe.update(ADD_ON_SCRATCH.get(format_scope(workload), ()))
     for volume in pod["spec"].get("volumes") or ():
-        empty_dir = volume.get("emptyDir")
         if volume["name"] in safe:
             continue
-        if empty_dir is not None and empty_dir.get("medium") != "Memory":
-            what, flags = f"loses emptyDir {volume['name']}", frozenset({"delete_emptydir_data"})
+        if kind := _find_perishable_kind(volume):
+            what = f"loses {sanitize(kind)} {volume['name']}"
+            flags = frozenset({"delete_emptydir_data"} if kind == "emptyDir" else ())
             yield build_loss(LossCode.POD, node, workload, what, name=name, flags=flags)
         elif writes_to_host(pod, volume) and not keeps_host:
             what = f"loses hostPath {sanitize(volume['hostPath']['path'])}"
             yield build_loss(LossCode.POD, node, workload, what, name=name)
+
+
+def _find_perishable_kind(volume: Mapping[str, Any]) -> str | None:
+    for kind in volume.keys() - {"name", *_LASTING_VOLUMES}:
+        if volume[kind].get("medium") != "Memory" and not volume[kind].get("readOnly"):
+            return kind
+    return None
 
 
 def writes_to_host(pod: PodObject, volume: PodVolume) -> bool:

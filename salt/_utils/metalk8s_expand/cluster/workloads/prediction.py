@@ -11,7 +11,15 @@ from typing import NamedTuple, cast
 
 from metalk8s_expand.cluster.nodes.cordon import describe_external_cordon
 from metalk8s_expand.cluster.nodes.health import explain_failure
-from metalk8s_expand.cluster.workloads import drain_rules, loss_rules, owners, placement, recovery
+from metalk8s_expand.cluster.workloads import (
+    drain_rules,
+    loss_rules,
+    owners,
+    placement,
+    recovery,
+    replica_guard,
+    requirements,
+)
 from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod, Cause
 from metalk8s_expand.cluster.workloads.drain_rules import (
     Claim,
@@ -73,6 +81,8 @@ def predict_losses(
         elsewhere = {owner: len(groups[owner]) - len(group) for owner, group in own.items()}
         losses[departure.name] = find_losses(kube, departure, lambda: nodes, elsewhere)
         losses[departure.name] += _find_earlier_losses(kube, departure, clock)
+        for pod in departure.daemons:
+            losses[departure.name] += loss_rules.find_pod_losses(departure.name, pod, True)
 
     explained = {loss.scope for each in losses.values() for loss in each if loss.ends_workload}
     read_owner = cache(partial(owners.read_owner, kube))
@@ -95,8 +105,11 @@ def predict_losses(
         else:
             del reasons[name]
             staying.append(pod)
-    rejections = _predict_rejections(kube, groups, clock)
     dead = {departure.name for departure in departures if departure.is_dead}
+    alive = [pod for pod in pods if pod["spec"]["nodeName"] not in dead]
+    for loss in replica_guard.predict_losses(kube, alive, staying):
+        losses[loss.node].append(loss)
+    rejections = _predict_rejections(kube, groups, clock)
     for pod, origin in [*((pod, pod) for pod in pods), *placed.victims]:
         node, workload = origin["spec"]["nodeName"], get_workload(pod)
         cause = "" if pod is origin else f"{get_workload(origin)} would preempt its Pod"
@@ -184,6 +197,8 @@ def find_losses(
         may_finish = not all(map(explain_failure, group))
         if may_finish and _fails_job(kube, owner, group, other_evictions.get(owner, 0)):
             losses = _let_finish(losses, node, group, "fails without a retry")
+        elif may_finish and loss_rules.may_not_be_replaced(group[0]):
+            losses = _let_finish(losses, node, group, "may not get another Pod")
         elif may_finish and departure.returns and loss_rules.ends_by_itself(group[0]):
             losses = _let_finish(losses, node, group, "is interrupted")
         elif departure.returns and drain_rules.tolerates_cordon(group[0]):
@@ -290,7 +305,11 @@ def _predict_rejections(
     A dry run passes through every quota, policy and webhook, so none of them is modeled here.
     """
 
+    read = cache(partial(requirements.read_keys, kube))
+
     def predict(owner: Owner) -> str:
+        if missing := requirements.explain_missing(groups[owner], read):
+            return missing
         reason = _try_replacement(kube, owner, groups[owner][0])
         if not reason or (QUOTA_MARKER in reason and _frees_enough(reason, groups[owner])):
             return ""

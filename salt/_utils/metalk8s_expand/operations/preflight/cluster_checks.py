@@ -45,8 +45,9 @@ from metalk8s_expand.platform.messages import (
 from metalk8s_expand.platform.salt.file_server import FileServer
 from metalk8s_expand.platform.salt.master import get_master_node
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, format_saltenv
-from metalk8s_expand.runs.journal.reader import read_down, read_journal, read_unfinished
-from metalk8s_expand.runs.unfinished import UnfinishedByNode, discount
+from metalk8s_expand.runs.down_nodes import discount, read_down
+from metalk8s_expand.runs.journal.reader import read_journal, read_unfinished
+from metalk8s_expand.runs.unfinished import UnfinishedByNode
 
 log = logging.getLogger(__name__)
 

@@ -12,15 +12,16 @@ from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.health import is_ready
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
 from metalk8s_expand.cluster.workloads.drain_rules import is_up
-from metalk8s_expand.cluster.workloads.placement import matches_labels
+from metalk8s_expand.cluster.workloads.replica_guard import list_budgets, selects_pod
 from metalk8s_expand.deployments.health import monitor_peers, verification
 from metalk8s_expand.platform.errors import QuorumError
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject, get_labels, get_name
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject, get_name
 from metalk8s_expand.platform.messages import Hint, Problem, label_with_node, to_problem
 from metalk8s_expand.runs import leadership
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.unfinished import UnfinishedReboot, describe, discount
+from metalk8s_expand.runs.down_nodes import discount
+from metalk8s_expand.runs.unfinished import UnfinishedReboot, describe
 
 
 def find_cluster_problems(
@@ -62,10 +63,12 @@ def find_budget_problems(kube: Kube, node: str, staying: Sequence[PodObject]) ->
     """The staying Pods are all down at once, so their budget must spare that many at its best."""
     ready = list(filter(is_up, staying))
     for namespace in sorted({pod["metadata"]["namespace"] for pod in ready}):
-        labels = [get_labels(pod) for pod in ready if pod["metadata"]["namespace"] == namespace]
-        for budget in kube.list_all(f"/apis/policy/v1/namespaces/{namespace}/poddisruptionbudgets"):
-            selector, status = budget["spec"].get("selector"), budget.get("status") or {}
-            count = sum(selector is not None and matches_labels(selector, each) for each in labels)
+        pods = [pod for pod in ready if pod["metadata"]["namespace"] == namespace]
+        for budget in list_budgets(kube, namespace):
+            count, status = (
+                sum(selects_pod(budget, pod) for pod in pods),
+                budget.get("status") or {},
+            )
             spare = max(0, status.get("expectedPods", 0) - status.get("desiredHealthy", 0))
             # An operator changes its own budget once it sees the cordon, as for a switchover.
             if count > spare and not budget["metadata"].get("ownerReferences"):

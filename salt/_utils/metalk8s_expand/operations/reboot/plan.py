@@ -26,6 +26,7 @@ from metalk8s_expand.platform.messages import Command, Hint, Problem, build_comm
 from metalk8s_expand.platform.salt.master import get_master_node
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs import unfinished
+from metalk8s_expand.runs.down_nodes import find_down
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import NodeBaseline, RebootRecord
 from metalk8s_expand.runs.plans import BasePlan, Decision, SavedPlan, build_rejection
@@ -184,7 +185,7 @@ def plan_reboots(
     all_nodes = {get_name(node): node for node in cluster.kube.nodes()}
     journal = read_journal(cluster.kube)
     owners = unfinished.select_open(journal, all_nodes, settings.nodes)
-    plan = RebootPlan(request, all_nodes, owners, unfinished.find_down(cluster.kube, journal))
+    plan = RebootPlan(request, all_nodes, owners, find_down(cluster.kube, journal))
     records = _select_current(unfinished.check_reboots(journal, all_nodes), clock.now())
     plan.records = records
     selected = _select_nodes(cluster, settings, plan, clock.now())

@@ -31,6 +31,7 @@ from metalk8s_expand.platform.kubernetes.objects import get_uid
 from metalk8s_expand.platform.messages import Command, Hint, Problem, label_with_node, to_problem
 from metalk8s_expand.platform.salt import orchestration_result
 from metalk8s_expand.platform.sanitize import sanitize_json
+from metalk8s_expand.runs.down_nodes import SHUTDOWN_TIMEOUT_S, find_down
 from metalk8s_expand.runs.drain import POLL_INTERVAL_S, Drain
 from metalk8s_expand.runs.journal.record import NodeBaseline
 from metalk8s_expand.runs.operation import Operation
@@ -39,7 +40,6 @@ from metalk8s_expand.runs.orphaned_jobs import JobWatch
 from metalk8s_expand.runs.output.lines import NOTHING_TO_DO
 from metalk8s_expand.runs.output.progress import WaitNotice
 from metalk8s_expand.runs.steps import Step, StepName
-from metalk8s_expand.runs.unfinished import SHUTDOWN_TIMEOUT_S, find_down
 
 Result = TypeVar("Result")
 

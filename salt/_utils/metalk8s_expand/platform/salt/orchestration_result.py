@@ -25,6 +25,7 @@ from metalk8s_expand.platform.messages import (
 )
 from metalk8s_expand.platform.parsing.schema import as_mapping
 from metalk8s_expand.platform.remote.redact_logs import redact
+from metalk8s_expand.platform.salt.command_lines import hide_arguments, hide_quoted_commands
 from metalk8s_expand.platform.salt.no_op_states import UNCHANGED_STATE
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -248,7 +249,7 @@ def summarize_return(value: object) -> str:
     """
     text = PYTHON_WARNING.sub("", str(value).replace("\\n", "\n"))
     # The rules need the lines, and the markers of a key, before any are dropped or joined.
-    text = redact(COMMAND_CONTEXT.sub("", text))
+    text = redact(hide_quoted_commands(COMMAND_CONTEXT.sub("", text)))
     lines = SOURCE_EXCERPT.split(text, maxsplit=1)[0].strip().splitlines()
     lines = [line for line in lines if not ROUTINE_LINE.match(line.strip())]
     traceback_starts = [index for index, line in enumerate(lines) if TRACEBACK in line]
@@ -273,7 +274,9 @@ def _unwrap(job_return: object) -> object:
 def _iterate_states(state_return: object) -> Iterator[tuple[str, _RawState]]:
     for key, value in as_mapping(state_return).items():
         if isinstance(value, Mapping) and "result" in value:
-            yield str(key), cast(_RawState, value)
+            is_failed = value["result"] is False
+            name, state = hide_arguments(str(key), value) if is_failed else (str(key), value)
+            yield name, cast(_RawState, state)
 
 
 def _sort_states(state_return: object) -> list[tuple[str, _RawState]]:
@@ -311,7 +314,7 @@ def _summarize_failed_command(result: object) -> str:
     if not fields.get("retcode") or fields.keys().isdisjoint(("stderr", "stdout")):
         return ""
     streams = [summarize_return(fields.get(key) or "") for key in ("stderr", "stdout")]
-    return "; ".join(filter(None, streams)) or f"exit code {sanitize(fields['retcode'])}"
+    return "; ".join([*filter(None, streams), f"exit code {sanitize(fields['retcode'])}"])
 
 
 def _list_commands(error: Mapping[str, object]) -> list[str]:

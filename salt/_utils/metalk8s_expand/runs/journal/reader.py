@@ -92,10 +92,6 @@ def read_unfinished(kube: Kube, declared: Collection[str]) -> UnfinishedByNode:
     return select_open(record, {get_name(node_obj): node_obj for node_obj in nodes}, declared)
 
 
-def read_down(kube: Kube) -> dict[str, UnfinishedReboot]:
-    return unfinished.find_down(kube, read_journal(kube))
-
-
 def describe_unfinished(
     cluster: ClusterContext, works: UnfinishedByNode, now: float
 ) -> list[Problem]:

@@ -13,6 +13,7 @@ from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_us
 from metalk8s_expand.cluster.nodes.roles import ETCD
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.workloads.drain_rules import select_daemon_set_pods
 from metalk8s_expand.cluster.workloads.loss_rules import Departure, describe_losses
 from metalk8s_expand.cluster.workloads.prediction import predict_losses
 from metalk8s_expand.deployments.health import verification
@@ -23,11 +24,11 @@ from metalk8s_expand.platform.errors import ConflictError, ExpandError, QuorumEr
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE, NodeObject
 from metalk8s_expand.platform.messages import Command, Hint, Problem, Text, label_with_node
-from metalk8s_expand.runs.journal.reader import read_down, read_journal
+from metalk8s_expand.runs.down_nodes import discount, read_down
+from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.options import RunOptions
 from metalk8s_expand.runs.plans import build_rejection
 from metalk8s_expand.runs.steps import StepName
-from metalk8s_expand.runs.unfinished import discount
 
 INITIAL_CLUSTER_FLAG = "--initial-cluster="
 MIN_VOTERS_FOR_RESTART = 3
@@ -40,7 +41,12 @@ def add_losses(
     drained = plan.only(plan.draining).nodes
     if not drained:
         return plan
-    departures = [Departure(node_objects[each.name], each.displaced) for each in drained]
+    departures = [
+        Departure(
+            node_objects[each.name], each.displaced, daemons=select_daemon_set_pods(each.displaced)
+        )
+        for each in drained
+    ]
     changed = {each.name: _predict_node(each) for each in plan.nodes if each.changes_node}
     targets = [each for each in {**node_objects, **changed}.values() if each]
     losses = predict_losses(kube, departures, targets, clock).losses
