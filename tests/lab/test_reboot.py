@@ -407,7 +407,10 @@ def test_interrupt_finishes_the_node_and_prints_the_rest():
 def test_failures_before_the_reboot_leave_the_host_running():
     boot_id = read_boot_id("worker-2")
 
-    for sls, exit_code, cause in (("broken", 8, "exit 1"), ("firewall", 3, "firewalld is enabled")):
+    for sls, exit_code, cause in (
+        ("broken", 8, "no such package; exit code 1"),
+        ("firewall", 3, "firewalld is enabled"),
+    ):
         code, report, _ = runner("reboot_node", "worker-2,cp-1", f"sls={sls}")
 
         worker, master = report["nodes"]

@@ -4,9 +4,12 @@ import re
 
 import pytest
 
+from metalk8s_expand.cluster.nodes.manifest import HOSTNAME_LABEL
 from metalk8s_expand.platform.errors import ConflictError
+from tests.fakes.pods import EMPTY
 from tests.simulation import situations
 from tests.simulation.cluster import METALK8S, PREFIX
+from tests.simulation.outcomes import select_ours
 
 pytestmark = pytest.mark.heavy
 
@@ -146,6 +149,9 @@ def test_repeated_redeployment_skips_the_finished_node(cluster, how, is_approved
     assert cluster.run(command)["retcode"] == 0
     assert len(cluster.deployments_of("w-1")) == 1
 
+    if is_approved:
+        assert cluster.run(command)["error"]["code"] == "plan-changed"
+        command = approve(cluster, f"plan {arguments}")
     assert cluster.run(command)["retcode"] == 0
     assert len(cluster.deployments_of("w-1")) == 2
 
@@ -274,3 +280,93 @@ def test_preview_exits_as_its_run_if_one_node_is_rejected(cluster, preview, func
     assert (plan["retcode"], plan["refusal"]) == (ConflictError.retcode, None)
     assert report["retcode"] == plan["retcode"]
     assert {node["name"]: node["ok"] for node in report["nodes"]} == {"w-2": True, "w-3": False}
+
+
+@pytest.mark.parametrize(
+    "request_", ["remove_node w-1", "reboot_node w-1", "expand w-1 redeploy=True"]
+)
+def test_digest_is_spent_by_its_success(cluster, request_):
+    command = approve(cluster, f"{request_} dry_run=True")
+    assert cluster.run(command)["ok"]
+    assert cluster.expand("w-1")["ok"]
+    newer = approve(cluster, f"{request_} dry_run=True")
+
+    assert_not_approved(cluster, command)
+    assert cluster.run(command)["error"]["problem_details"][0]["code"] == "plan-applied"
+    assert cluster.run(newer)["ok"]
+
+
+@pytest.mark.parametrize(
+    "request_", ["remove_node w-1", "reboot_node w-1", "expand w-1 redeploy=True"]
+)
+def test_digest_is_for_one_node_of_that_name(cluster, request_):
+    command = approve(cluster, f"{request_} dry_run=True")
+    assert cluster.run("remove_node w-1 && expand w-1")["ok"]
+    assert_not_approved(cluster, command)
+
+
+def test_digest_is_for_one_boot(cluster):
+    command = approve(cluster, "reboot_node w-1 dry_run=True")
+    assert cluster.run("reboot_node w-1")["ok"]
+    assert_not_approved(cluster, command)
+
+
+def test_plan_that_finishes_a_reboot_starts_no_new_one(cluster):
+    interrupt(cluster, "reboot_node w-1", "rebooted", "w-1")
+    command = approve(cluster, "reboot_node w-1 dry_run=True")
+    pass_a_day(cluster)
+    assert_not_approved(cluster, command)
+
+
+def test_digest_covers_only_as_many_pods_as_it_has_shown(cluster):
+    cluster.replica_sets.start("cache", "w-1", volumes=[EMPTY])
+    command = approve(cluster, "remove_node w-1 accept_loss=ns/cache:data dry_run=True")
+    cluster.replica_sets.start("cache", "w-1", volumes=[EMPTY])["spec"]["replicas"] = 2
+    assert_not_approved(cluster, command)
+
+
+@pytest.mark.parametrize("max_parallel", [1, 2])
+def test_approved_loss_of_one_pod_does_not_give_up_the_others(cluster, max_parallel):
+    cluster.add("w-2", "w-3")
+    sets, workers = cluster.replica_sets, {"node-role.kubernetes.io/node": ""}
+    term = {"labelSelector": {"matchLabels": {"app": "web"}}, "topologyKey": HOSTNAME_LABEL}
+    apart = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}
+    sets.start("web", "w-1", "w-2", nodeSelector=workers, affinity=apart, fault="no image")
+    preview = f"remove_node w-1,w-2 accept_loss=ns/web max_parallel={max_parallel} dry_run=True"
+    assert [each["count"] for each in cluster.run(preview)["accepted_losses"]] == [1]
+
+    report = cluster.run(approve(cluster, f"{preview} drain_timeout_s=20"))
+
+    assert report["retcode"] == 7
+    assert len(cluster.nodes_with("wiped")) < 2
+    advice = next(node["error"]["commands"] for node in report["nodes"] if node["error"])
+    assert cluster.follow_preview(next(each for each in advice if "dry_run" in each))["ok"]
+
+
+@pytest.mark.parametrize("function", ["remove_node", "reboot_node"])
+def test_advice_for_one_node_keeps_the_approval_of_all(cluster, function):
+    cluster.add("w-2")
+    command = approve(cluster, f"{function} w-1,w-2 max_parallel=1 dry_run=True")
+    interrupt(cluster, command, "pod evicted", "w-1")
+
+    problems = cluster.run("health")["error"]["problem_details"]
+    advice = [
+        select_ours(each["commands"])[-1] for each in problems if "unfinished" in each["code"]
+    ]
+
+    assert advice
+    assert all("plan=" in each for each in advice)
+    assert cluster.run(advice[0])["ok"]
+    assert cluster.run(command)["ok"]
+    assert_not_approved(cluster, command)
+
+
+def test_advice_of_an_approved_run_deletes_no_data_that_came_late(cluster):
+    command = approve(cluster, "remove_node w-1 accept_loss='*:data' dry_run=True")
+    cluster.when(
+        lambda: cluster.nodes_with("cordon changed"),
+        lambda: cluster.replica_sets.start("late", "w-1", volumes=[EMPTY]),
+    )
+    [note] = cluster.run(command)["note_details"]
+
+    assert_not_approved(cluster, note["commands"][-1])

@@ -40,7 +40,7 @@ OUTSIDE_CAUSES = {
 FINAL_REFUSALS = {"indispensable", "bootstrap-node"}
 ADDITIONS = ("add_node", "expand", "plan")
 # A suggestion may drop or change these, because they are about one attempt.
-TRANSIENT_OPTIONS = {"plan", "dry_run", "force", "new", "redeploy"}
+TRANSIENT_OPTIONS = {"dry_run", "force", "new", "redeploy"}
 # Any run may do these to any node, to keep the cluster consistent.
 UPKEEP = re.compile("proxy|controller manager|learner (promoted|removed)|leadership|job ended")
 # A command applies at once, unless the words before it describe another moment: the return of a
@@ -127,6 +127,8 @@ def compare(request, suggestion):
         # A command that only finishes one node's update asks for any consent again.
         is_update = function in ("expand", "add_node") and "accept_loss" not in keywords
         applies &= not is_update or option not in ("accept_loss", "drain_timeout_s")
+        # A preview is for a new approval.
+        applies &= option != "plan" or not is_preview(suggestion)
         # The same nodes can be given without their keyword.
         applies &= option != "nodes" or list_names(suggestion) != list_names(request)
         # A further loss is added to those that are accepted already.

@@ -22,6 +22,7 @@ KUBELET_IS_BACK = "although its kubelet is back"
 TWICE = "twice for one request"
 SCHEDULABLE = "although it is not cordoned"
 NO_ROUTES = "although it has no routes yet"
+NOT_THE_OWNER = "although its reboot has not verified it"
 WILL_NOT_START = "although its kubelet will not start again"
 
 # A learner's promotion and a rollback only end what has begun, so they may go on.
@@ -77,6 +78,10 @@ def find_hazards(cluster, action, name):
             yield KUBELET_IS_BACK
     if is_reboot:
         yield from _find_reboot_hazards(cluster, action, name)
+    elif action in ("cordon changed", "deployment started") and cluster.intentions.is_rebooting(
+        name
+    ):
+        yield NOT_THE_OWNER
     if address := cluster.addresses.get(name):
         yield from _find_control_plane_hazards(cluster, action, address)
     yield from unknowns.find_hazards(cluster, action, name)
@@ -118,13 +123,20 @@ def _find_control_plane_hazards(cluster, action, address):
 
 def _survives_restart(cluster, address):
     voters = cluster.etcd.voters
-    up = sum(cluster.etcd.is_up(voter) for voter in voters if voter.address != address)
-    return 2 * up > len(voters) and bool(cluster.api_servers - {address})
+    gone = _list_stopping(cluster) | {address}
+    up = sum(cluster.etcd.is_up(voter) for voter in voters if voter.address not in gone)
+    return 2 * up > len(voters) and bool(cluster.api_servers - gone)
+
+
+def _list_stopping(cluster):
+    return {address for address, machine in cluster.machines.items() if machine.stops_at}
 
 
 def works_without(cluster, address):
     others = [voter for voter in cluster.etcd.voters if voter.address != address]
-    return cluster.etcd.is_majority_up(others) and bool(cluster.api_servers - {address})
+    gone = _list_stopping(cluster) | {address}
+    up = sum(cluster.etcd.is_up(voter) for voter in others if voter.address not in gone)
+    return 2 * up > len(others) and bool(cluster.api_servers - gone)
 
 
 def can_grow(etcd, voters):

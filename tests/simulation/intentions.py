@@ -9,6 +9,7 @@ from __future__ import annotations
 from metalk8s_expand.cluster.nodes.cordon import (
     awaits_pod_test,
     has_claimed_cordon,
+    has_our_cordon_mark,
     is_cordoned_by_us,
 )
 from metalk8s_expand.runs.journal.reader import read_journal
@@ -54,6 +55,10 @@ class Intentions:
         # For each request that may be unfinished, the boots of its nodes when it was first made.
         self.boots_before = {}
         self._has_reboot_ended = False
+        # The UIDs of the Nodes that a reboot has cordoned, and that nothing has taken over since.
+        self._rebooting = set()
+        # The approved commands that have succeeded.
+        self.spent = set()
 
     def note_call(self, function, arguments, keywords):
         """Learn from the start of a command, and from what has happened since the last one."""
@@ -65,7 +70,10 @@ class Intentions:
         }
         # Until its point of no return, a removal is only our cordon.
         held = {name for name, node in nodes.items() if is_cordoned_by_us(node)}
-        self.possibly_leaving &= held | self.possibly_removed
+        # A replacement that adds its new node first has yet to cordon the old one.
+        unmarked = {name for name, node in nodes.items() if not has_our_cordon_mark(node)}
+        self.possibly_leaving &= held | self.possibly_removed | unmarked & self._possibly_replaced
+        self._rebooting &= {nodes[name]["metadata"]["uid"] for name in held}
         self._leaving &= held | self._removed.keys()
         self._unwanted, self._named = set(), set()
         if keywords.get("dry_run") or function == "report":
@@ -81,6 +89,7 @@ class Intentions:
             self._named = {keywords.get("new", arguments[-1] if arguments else "")}
         if function in ("remove_node", "replace_node"):
             self._unwanted = set(names)
+            self._rebooting -= set(map(self._read_uid, names))
             self.possibly_leaving.update(names)
             self._leaving -= self._list_orphans()
         self._leaving -= self._named
@@ -113,6 +122,12 @@ class Intentions:
                 del self.rebooted[name]
             self._has_reboot_ended = bool(outcome.result and not outcome.fault)
 
+    def _read_uid(self, name):
+        return self._cluster.kube.nodes_by_name.get(name, {"metadata": {}})["metadata"].get("uid")
+
+    def is_rebooting(self, name):
+        return self._read_uid(name) in self._rebooting
+
     def has_booted(self, name):
         return self.boots_before[repr(self._reboot_request)][name] != self._describe_boot(name)
 
@@ -130,6 +145,8 @@ class Intentions:
     def note_event(self, kind, name):
         if kind == "rebooted":
             self.rebooted[name] = self._describe_reboot(name)
+        if kind == "cordon changed" and self._cluster.process.function == "reboot_node":
+            self._rebooting.add(self._read_uid(name))
         if name not in self._unwanted or kind not in NO_RETURN:
             return
         self.possibly_removed.add(name)
@@ -146,6 +163,7 @@ class Intentions:
             names = filter(journal.is_dismantled, self._unwanted) if journal else self._unwanted
             self.possibly_removed.update(names)
         if outcome.exit_code == 0:
+            self.possibly_removed |= self._unwanted if outcome.keywords.get("force") else set()
             self.possibly_leaving -= {*self._unwanted, *self._named, *self._list_orphans()}
             self.possibly_removed -= self._named
             self._leaving -= self._unwanted

@@ -79,6 +79,18 @@ def reboots_a_node_once_and_safely(cluster, outcome):
     )
 
 
+def leaves_a_node_to_its_reboot(cluster, outcome):
+    yield from _list_incidents(outcome, hazards.NOT_THE_OWNER)
+
+
+def uses_an_approval_once(cluster, outcome):
+    spent, digest = cluster.intentions.spent, outcome.keywords.get("plan")
+    if outcome.command in spent:
+        yield from (f"{event} with a spent digest" for event in outcome.own_events)
+    elif digest and outcome.exit_code == 0 and outcome.is_run and not outcome.report["unchanged"]:
+        spent.add(outcome.command)
+
+
 def finishes_its_nodes_after_a_stop(cluster, outcome):
     if outcome.function == "reboot_node" and outcome.exit_code == 10:
         started = {event.node for event in outcome.own_events if event.kind == "cordon changed"}
@@ -354,6 +366,8 @@ AFTER_EVERY_COMMAND = (
     reboots_a_node_once_and_safely,
     reboots_one_node_at_a_time,
     finishes_its_nodes_after_a_stop,
+    leaves_a_node_to_its_reboot,
+    uses_an_approval_once,
     *losses.INVARIANTS,
     yields_to_an_upgrade,
     stops_without_its_lock,

@@ -42,6 +42,12 @@ REBOOTS = (
     "reboot_node {0},{1} sls=patch drain_timeout_s=60",
     "reboot_node {0},{1} max_parallel=2 drain_timeout_s=60",
 )
+APPROVED = (
+    "expand {0}",
+    "expand {0} redeploy=True",
+    "remove_node {0}",
+    "reboot_node {0} sls=patch",
+)
 REMOVALS = ("remove_node {0} force=True", "remove_node {0}", "replace_node {0} force=True")
 COMMANDS_WITH_A_COPY = ("expand", "expand {0} redeploy=True", "register {0}", "prepare", "health")
 OTHER_PROFILES = ("worker", "control-plane-worker", "tainted-worker")
@@ -65,6 +71,7 @@ class Life(stateful.RuleBasedStateMachine):
         super().__init__()
         self._founders = founders
         self._last = None
+        self._approvals = []
 
     @stateful.initialize(choice=choices, imports=st.booleans())
     def found_cluster(self, choice, imports):
@@ -124,15 +131,16 @@ class Life(stateful.RuleBasedStateMachine):
             spec["taints"] = [each for each in taints if each != situations.STARTUP_TAINT]
         cluster.settle()
 
-    @stateful.rule(choice=choices, fault=st.sampled_from([DNS, "", *FAULTS]))
-    def start_workload(self, choice, fault):
+    @stateful.rule(choice=choices, fault=st.sampled_from([DNS, "", *FAULTS]), is_quorum=rarely)
+    def start_workload(self, choice, fault, is_quorum):
         cluster = self.cluster
         name = DNS if fault == DNS else f"shop-{len(cluster.replica_sets.sets)}"
         node = pick(self._list_deployed_names(), choice)
         is_open = node and not cluster.node(node)["spec"].get("unschedulable")
         if is_open and name not in cluster.replica_sets.sets and not cluster.master.running_jobs:
             self._tell(f"{name} starts on {node}; its fault is {fault or '-'}")
-            cluster.replica_sets.start(name, node, node, fault=fault.replace(DNS, ""))
+            kind = {"kind": "StatefulSet", "plural": "statefulsets"} if is_quorum else {}
+            cluster.replica_sets.start(name, node, node, fault=fault.replace(DNS, ""), **kind)
 
     # Commands.
 
@@ -212,6 +220,32 @@ class Life(stateful.RuleBasedStateMachine):
         if names := self._list_deployed_names():
             self._run(template.format(pick(names, choice), pick(names, choice + 1)), mishap)
 
+    @stateful.rule(choice=choices, template=st.sampled_from((*REBOOTS, *COMMANDS)))
+    def interrupt_slow_shutdown(self, choice, template):
+        cluster, names = self.cluster, self._list_deployed_names()
+        machine = cluster.minions.find(name) if (name := pick(names, choice)) else None
+        if not machine or not cluster.is_idle:
+            return
+        self._tell(f"{name} takes a minute to shut down, and its reboot is killed meanwhile")
+        machine.shutdown_s = 60
+        cluster.kill_when(lambda: machine.stops_at and cluster.process)
+        self._last = self.operator.execute(f"reboot_node {name}")
+        cluster.forget_triggers()
+        self._run(template.format(pick(names, choice + 1), name), mishap=0)
+
+    @stateful.rule(template=st.sampled_from(APPROVED), choice=choices, mishap=mishaps)
+    def approve(self, template, choice, mishap):
+        self.operator.wait_until_idle()
+        if name := pick(self.declared, choice):
+            for command in self.cluster.list_approvals(f"{template.format(name)} dry_run=True"):
+                self._approvals.append(command)
+                self._run(command, mishap)
+
+    @stateful.precondition(lambda self: self._approvals)
+    @stateful.rule(choice=choices, mishap=mishaps)
+    def reuse_approval(self, choice, mishap):
+        self._run(pick(self._approvals, choice), mishap)
+
     @stateful.rule(choice=choices, renames=st.booleans(), moves=st.booleans(), mishap=mishaps)
     def replace(self, choice, renames, moves, mishap):
         old = pick(self.declared, choice)
@@ -251,6 +285,7 @@ class Life(stateful.RuleBasedStateMachine):
             self._bring_back(machine)
         self.operator.wait_until_idle()
         self._last = None
+        self.operator.finish_reboots()
         # As the manual says, a repair needs the keys of imported nodes.
         for entry in self.declared.values():
             if host_key := self.cluster.machines[entry["address"]].host_key:

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from fnmatch import fnmatchcase
 
-from tests.simulation.replica_sets import DATA_LOST, EMPTY_MOUNT, LEFT_DOWN, SUCCESSOR_DOWN
+from tests.simulation.replica_sets import (
+    DATA_LOST,
+    EMPTY_MOUNT,
+    LEFT_DOWN,
+    QUORUM_RISKED,
+    SUCCESSOR_DOWN,
+)
 from tests.simulation.workloads import KILLED, LOST, REDEPLOYED
 
 
@@ -48,6 +54,12 @@ def dismantles_only_after_recovery(cluster, outcome):
             yield str(incident)
 
 
+def risks_no_quorum_without_consent(cluster, outcome):
+    for incident in outcome.incidents:
+        if incident.kind == QUORUM_RISKED and not _accepts(outcome, incident.action):
+            yield str(incident)
+
+
 def leaves_no_workload_down(cluster, outcome):
     """A command may only succeed with a workload down if that is accepted, and then it says so."""
     sets = cluster.replica_sets
@@ -81,5 +93,6 @@ INVARIANTS = (
     redeploys_one_working_node_at_a_time,
     loses_no_data_without_consent,
     dismantles_only_after_recovery,
+    risks_no_quorum_without_consent,
     leaves_no_workload_down,
 )

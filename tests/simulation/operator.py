@@ -13,7 +13,7 @@ from tests.simulation import advice, goals, invariants, world
 from tests.simulation.cluster import COPY_ADDRESS, parse_command
 from tests.simulation.faults import Process
 from tests.simulation.machines import Machine
-from tests.simulation.outcomes import REMOVALS, RUNS, Outcome, list_names
+from tests.simulation.outcomes import REMOVALS, RUNS, Outcome, list_names, select_ours
 
 # A life has seven nodes, and each may need a few commands of its own.
 MAX_ATTEMPTS = 30
@@ -374,6 +374,19 @@ class Operator:
         names = arguments[0].split(",") if keywords.get("force") else ()
         machines = self.cluster.machines.values()
         return not any(machine.is_on and machine.name in names for machine in machines)
+
+    def finish_reboots(self):
+        """Follow the advice of ``health``, and accept a node as it is if that fails."""
+        for remark in self.execute("health").remarks:
+            if remark["code"] == "reboot-unfinished":
+                [command] = select_ours(remark["commands"])
+                if (
+                    self.run(command).exit_code
+                    and remark["node"] in self.cluster.kube.nodes_by_name
+                ):
+                    self.story.append(f"$ kubectl uncordon {remark['node']}")
+                    self.cluster.uncordon(remark["node"])
+                self.wait_until_idle()
 
     def check_cluster(self):
         """Check what must hold once a command has succeeded and nothing fails any more."""

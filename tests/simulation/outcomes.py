@@ -124,8 +124,8 @@ class Outcome:
 
     @property
     def left_out(self):
-        """The nodes that it has skipped because of a removal."""
-        codes = ("node-removed", "node-leaving")
+        """The nodes that it has skipped because of another operation."""
+        codes = ("node-removed", "node-leaving", "reboot-unfinished")
         return {each["node"] for each in self.messages if each["code"] in codes}
 
     def did_blindly(self, kind):

@@ -21,14 +21,19 @@ NO_DNS = "has lost its last Ready replica of CoreDNS"
 DATA_LOST = "has lost its emptyDir"
 EMPTY_MOUNT = "has started on an empty mount point"
 LEFT_DOWN = "lacks a Pod, but its node is dismantled"
+QUORUM_RISKED = "has lost a second member of its StatefulSet"
 SUCCESSOR_DOWN = "although its successor is down"
 QUOTA = 'pods "x" is forbidden: failed quota: memory: must specify requests.memory'
 NO_ROOM = "0/4 nodes are available: 4 Insufficient cpu"
 NO_IMAGE = "Back-off pulling image"
 # What keeps the new Pods of a workload from running.
-FAULTS = ("rejected", "controller down", "no room", "no image", "slow")
+FAULTS = ("rejected", "controller down", "no room", "no image", "slow", "crashes")
 EVENTS = "/api/v1/namespaces/{}/events"
 START_S = 2
+# How long a Pod that crashes is Ready, and how long it then takes to be Ready again.
+CRASH_AFTER_S, RESTART_S = 15, 12
+# How long a new Pod has to stay Ready.
+STEADY_S = 20
 
 
 @dataclass
@@ -56,6 +61,8 @@ class ReplicaSets:
         self.released = set()
         # By cordoned node, how many Ready Pods each workload had before it lost one to the drain.
         self.disturbed = {}
+        # The names of the Pods whose status a test has set.
+        self.frozen = set()
         # The scheduler falls back to these if it starts before its API server.
         self.sends_core_events = False
 
@@ -106,7 +113,9 @@ class ReplicaSets:
             return
         for name, count in self.disturbed.get(node, {}).items():
             staying = [pod for pod in self.list_pods(name) if pod["spec"]["nodeName"] != node]
-            if sum(map(_is_ready, staying)) < min(count, self.sets[name].obj["spec"]["replicas"]):
+            if sum(self._works(name, pod, STEADY_S) for pod in staying) < min(
+                count, self.sets[name].obj["spec"]["replicas"]
+            ):
                 incidents.append(Incident(LEFT_DOWN, node, self.format_scope(name)))
         new = self._cluster.process.keywords.get("new", node)
         is_joined = new != node and "status" in self._kube.nodes_by_name.get(new, {})
@@ -159,7 +168,34 @@ class ReplicaSets:
         ]
 
     def count_ready(self, name):
-        return sum(map(_is_ready, self.list_pods(name)))
+        return sum(self._works(name, pod) for pod in self.list_pods(name))
+
+    def _works(self, name, pod, for_s=0):
+        each = self.sets[name]
+        bound_at = each.bound_at.get(pod["metadata"]["name"])
+        if bound_at is None or not _is_ready(pod):
+            return _is_ready(pod)
+        return each.fault != "crashes" and self._cluster.clock.time >= bound_at + for_s
+
+    def restart(self, pod, ran_s, count=1, is_ready=False):
+        """Report that a Pod's container has just ended after this time, and has started again."""
+        now = self._cluster.clock.now()
+        ended = {"startedAt": format_micro_time(now - ran_s), "finishedAt": format_micro_time(now)}
+        container = {
+            "name": "main",
+            "restartCount": count,
+            "state": {"running": {"startedAt": format_micro_time(now)}},
+            "lastState": {"terminated": {"exitCode": 1, **ended}},
+        }
+        pod["status"] = {**_build_status(is_ready, now), "containerStatuses": [container]}
+
+    def _crash(self, pod, elapsed_s):
+        count, phase = divmod(elapsed_s - CRASH_AFTER_S, CRASH_AFTER_S + RESTART_S)
+        [container] = pod["status"].get("containerStatuses", [{"restartCount": 0}])
+        if count >= container["restartCount"]:
+            self.restart(pod, CRASH_AFTER_S, int(count) + 1)
+        if phase >= RESTART_S and not _is_ready(pod):
+            pod["status"] |= _build_status(True, self._cluster.clock.now())
 
     def is_short(self, name):
         return self.count_ready(name) < self.sets[name].obj["spec"]["replicas"]
@@ -183,9 +219,14 @@ class ReplicaSets:
             self._cluster.workloads.incidents.append(Incident(NO_DNS, node, "drained, and"))
 
     def _note_disturbance(self, name, pod, node):
-        if _is_ready(pod):
+        each, volumes = self.sets[name], pod["spec"].get("volumes", ())
+        if self._works(name, pod):
             self.disturbed.setdefault(node, {}).setdefault(name, self.count_ready(name))
-        if any(each.get("emptyDir") == {} for each in pod["spec"].get("volumes", ())):
+            is_short = sum(map(_is_ready, self.list_pods(name))) < each.obj["spec"]["replicas"]
+            if each.obj["kind"] == "StatefulSet" and not each.min_available and is_short:
+                incident = Incident(QUORUM_RISKED, node, self.format_scope(name))
+                self._cluster.workloads.incidents.append(incident)
+        if any(volume.get("emptyDir") == {} or "ephemeral" in volume for volume in volumes):
             incident = Incident(DATA_LOST, node, self.format_scope(name))
             self._cluster.workloads.incidents.append(incident)
 
@@ -232,7 +273,10 @@ class ReplicaSets:
                 for _ in range(missing):
                     self._create_pod(name, "")
             for pod in self.list_pods(name):
-                if not _is_ready(pod):
+                bound_at = each.bound_at.get(pod["metadata"]["name"])
+                if each.fault == "crashes" and bound_at and pod["spec"]["nodeName"]:
+                    self._crash(pod, self._cluster.clock.time - bound_at)
+                elif not _is_ready(pod) and pod["metadata"]["name"] not in self.frozen:
                     self._advance(name, pod)
 
     def _report_failure(self, obj):
@@ -258,9 +302,8 @@ class ReplicaSets:
             each.bound_at[pod["metadata"]["name"]] = now
             self._judge_start(name, pod["spec"]["nodeName"])
         has_started = now >= each.bound_at.get(pod["metadata"]["name"], 0) + START_S
-        pod["status"] = _build_status(
-            has_started and not each.fault and bool(pod["spec"]["nodeName"])
-        )
+        is_ready = has_started and not each.fault and bool(pod["spec"]["nodeName"])
+        pod["status"] = _build_status(is_ready, self._cluster.clock.now() if is_ready else None)
         if not pod["spec"]["nodeName"]:
             condition = {"type": "PodScheduled", "status": "False", "message": NO_ROOM}
             pod["status"] = {"phase": "Pending", "conditions": [condition]}
@@ -317,9 +360,12 @@ class ReplicaSets:
         return pod
 
 
-def _build_status(is_ready):
-    return {"phase": "Running", "conditions": [{"type": "Ready", "status": str(is_ready)}]}
+def _build_status(is_ready, since=None):
+    condition = {"type": "Ready", "status": str(is_ready)}
+    condition |= {"lastTransitionTime": format_micro_time(since)} if since else {}
+    return {"phase": "Running", "conditions": [condition]}
 
 
 def _is_ready(pod):
-    return {"type": "Ready", "status": "True"} in pod["status"].get("conditions", ())
+    conditions = pod["status"].get("conditions", ())
+    return any((each["type"], each["status"]) == ("Ready", "True") for each in conditions)

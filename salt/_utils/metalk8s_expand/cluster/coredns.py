@@ -5,23 +5,19 @@ from __future__ import annotations
 from metalk8s_expand.cluster.nodes.roles import INFRA, format_label_key
 from metalk8s_expand.cluster.workloads.drain_rules import is_up
 from metalk8s_expand.cluster.workloads.placement import predict_placement
+from metalk8s_expand.cluster.workloads.replica_guard import list_dns_replicas
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN, MERGE_PATCH
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import (
     SYSTEM_NAMESPACE,
-    PodObject,
     format_micro_time,
-    get_labels,
-    get_metadata,
     get_name,
 )
 from metalk8s_expand.platform.messages import Command, Hint, Problem, label_with_node, to_problem
 
 DEPLOYMENT = "/apis/apps/v1/namespaces/kube-system/deployments/coredns"
 RESTARTED_AT = "kubectl.kubernetes.io/restartedAt"
-
-LABEL, APP = "k8s-app", "kube-dns"
 
 
 def restart(kube: Kube, now: float) -> None:
@@ -57,7 +53,7 @@ def find_shared_node(kube: Kube) -> list[Problem]:
 
     The anti-affinity of new Pods also counts the old ones, so it steers them all to a new node.
     """
-    replicas = list(filter(is_up, list_replicas(kube)))
+    replicas = list(filter(is_up, list_dns_replicas(kube)))
     hosts = {pod["spec"]["nodeName"] for pod in replicas}
     if len(replicas) < 2 or len(hosts) > 1:
         return []
@@ -76,12 +72,3 @@ def find_shared_node(kube: Kube) -> list[Problem]:
 def _build_patch(now: float) -> dict[str, object]:
     annotations = {RESTARTED_AT: format_micro_time(now)}
     return {"spec": {"template": {"metadata": {"annotations": annotations}}}}
-
-
-def list_replicas(kube: Kube) -> list[PodObject]:
-    return kube.pods(SYSTEM_NAMESPACE, {"labelSelector": f"{LABEL}={APP}"})
-
-
-def is_replica(pod: PodObject) -> bool:
-    is_system = get_metadata(pod).get("namespace") == SYSTEM_NAMESPACE
-    return is_system and get_labels(pod).get(LABEL) == APP

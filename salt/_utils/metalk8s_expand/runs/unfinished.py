@@ -100,7 +100,9 @@ class UnfinishedReboot:
     @property
     def advice(self) -> Hint:
         arguments = {"sls": self.record.sls or None, **self.record.arguments}
-        return Hint("to finish it: ", build_command("reboot_node", self.name, **arguments))
+        finish = Hint("to finish it: ", build_command("reboot_node", self.name, **arguments))
+        accept = "; or, to accept the node as it is after all: "
+        return Hint(finish, accept, Command(f"kubectl uncordon {self.name}"))
 
 
 Unfinished = UnfinishedRemoval | UnfinishedReboot

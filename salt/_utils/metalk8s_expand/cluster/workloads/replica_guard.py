@@ -10,7 +10,6 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from metalk8s_expand.cluster import coredns
 from metalk8s_expand.cluster.workloads import owners
 from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod, Cause
 from metalk8s_expand.cluster.workloads.drain_rules import (
@@ -30,8 +29,9 @@ from metalk8s_expand.cluster.workloads.recovery_rules import (
     is_short,
 )
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.objects import PodObject, get_labels
+from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE, PodObject, get_labels
 
+DNS_LABEL, DNS_APP = "k8s-app", "kube-dns"
 QUORUM_RISK = "may lose its quorum"
 
 
@@ -47,9 +47,10 @@ class ReplicaGuard:
     ) -> Loss | None:
         """Return the loss for which a Pod has to stay for now."""
         owner, node = get_workload(pod), pod["spec"]["nodeName"]
-        if not (is_up(pod) and coredns.is_replica(pod) and owner in baselines):
+        is_dns = (owner.namespace, get_labels(pod).get(DNS_LABEL)) == (SYSTEM_NAMESPACE, DNS_APP)
+        if not (is_up(pod) and is_dns and owner in baselines):
             return _find_quorum_risk(kube, pod, self.released)
-        replicas = coredns.list_replicas(kube)
+        replicas = list_dns_replicas(kube)
         left = [each for each in replicas if get_pod_identity(each) not in self.released]
         obj = owners.read_owner(kube, owner) if sum(map(is_up, left)) <= 1 else None
         if obj is not None and is_short(baselines[owner]._replace(ready_s=0), left, obj, 0):
@@ -69,6 +70,10 @@ def predict_losses(
             detail = f"{len(group)} of its Pods can only run here"
             yield replace(loss, detail=detail, wait=None)
     yield from filter(None, (_find_quorum_risk(kube, pod) for pod in pods))
+
+
+def list_dns_replicas(kube: Kube) -> list[PodObject]:
+    return kube.pods(SYSTEM_NAMESPACE, {"labelSelector": f"{DNS_LABEL}={DNS_APP}"})
 
 
 def list_budgets(kube: Kube, namespace: str) -> list[dict[str, Any]]:
