@@ -449,6 +449,43 @@ def test_killed_run_is_finished_after_a_slow_boot_without_another_reboot():
     assert not is_cordoned("worker-1")
 
 
+@keeps(busy)
+def test_master_belongs_to_its_interrupted_reboot():
+    # It stops before etcd and the minion do, which keep responding.
+    after = "After=salt-minion.service containerd.service"
+    slow = (after, "ExecStop=/bin/sleep 100", "TimeoutStopSec=200")
+    on("cp-1", "systemd-run", *(f"--property={each}" for each in slow), "sleep", "3600")
+    boot_ids = {name: read_boot_id(name) for name in MASTERS}
+    start_unit("reboots", "exec salt-run metalk8s_expand.reboot_node cp-1")
+    state = ("systemctl", "is-system-running")
+    until("the shutdown", lambda: "stopping" in on("cp-1", *state, check=False).stdout)
+    on("bootstrap", "pkill", "--signal=KILL", "--full", "[m]etalk8s_expand.reboot_node")
+
+    def assert_refused():
+        for function, name, exit_code in (
+            ("reboot_node", "cp-2", 6),
+            ("remove_node", "cp-2", 6),
+            ("expand", "cp-1", 5),
+        ):
+            code, result, _ = runner(function, name, "wait_s=120")
+            assert (code, "reboot_node cp-1" in result["error"]["text"]) == (exit_code, True)
+
+    assert_refused()
+    until("the boot", lambda: is_up("cp-1") and read_boot_id("cp-1") != boot_ids["cp-1"])
+    until("the Node", lambda: is_true(get("node", "cp-1"), "Ready"))
+    assert_refused()
+    boot_id = read_boot_id("cp-1")
+    code, result, _ = runner("health")
+    problem = result["error"]["problem_details"][0]
+    assert (code, problem["code"]) == (8, "reboot-unfinished")
+
+    on("bootstrap", "sh", "-c", problem["commands"][0])
+
+    assert [read_boot_id(name) for name in MASTERS] == [boot_id, boot_ids["cp-2"]]
+    assert not is_cordoned("cp-1")
+    run_successfully("health", "probe=True")
+
+
 @changes(busy)
 def test_guide_works_with_the_restricted_role(cluster):
     boot_id = read_boot_id("cp-1")
