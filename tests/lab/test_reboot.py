@@ -247,10 +247,8 @@ def test_replicas_with_scratch_files_move_with_consent_and_lose_no_request():
 
     set_volumes(SCRATCH)
     code, refusal, _ = runner("reboot_node", "worker-*")
-    assert (code, refusal["error"]["next_command"].split()[-1]) == (
-        5,
-        "accept_loss=default/web:data",
-    )
+    [command] = refusal["error"]["commands"]
+    assert (code, command.split()[-1]) == (5, "accept_loss=default/web:data")
 
     with losing_no_request():
         run_successfully("reboot_node", "worker-*", "accept_loss=default/web:data")
@@ -316,7 +314,7 @@ def test_execution_of_a_cron_job_is_waited_for():
 
     code, report, _ = runner("reboot_node", "worker-1", "drain_timeout_s=5")
     assert code == 7
-    assert "accept_loss=default/report" in report["nodes"][0]["error"]["next_command"].split()
+    assert "accept_loss=default/report" in " ".join(report["nodes"][0]["error"]["commands"]).split()
     report = run_successfully("reboot_node", "worker-1")
 
     [job] = get("jobs")["items"]

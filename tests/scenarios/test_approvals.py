@@ -302,7 +302,7 @@ def test_digest_is_spent_by_its_success(cluster, request_):
 def test_digest_is_for_one_node_of_that_name(cluster, request_):
     command = approve(cluster, f"{request_} dry_run=True")
     assert cluster.run("remove_node w-1 && expand w-1")["ok"]
-    assert_not_approved(cluster, command)
+    assert cluster.run(command)["error"]["code"] == "plan-changed"
 
 
 def test_digest_is_for_one_boot(cluster):

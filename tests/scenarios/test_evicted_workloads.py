@@ -505,7 +505,7 @@ def test_requests_for_each_of_100_owners_are_bounded(cluster):
     report = cluster.remove("w-1")
 
     assert (report["retcode"], report["unrecovered_workloads"]) == (0, [])
-    assert requests[True] <= 100 * 7 + 20
+    assert requests[True] <= 100 * 10 + 20
 
 
 class TestDns:

@@ -368,7 +368,7 @@ class TestInfraNode:
 
     def test_following_it_touches_no_tenant(self, cluster):
         plan = cluster.remove("infra-1", dry_run=True)
-        assert len(plan["refused"]) == 5
+        assert len(plan["refused"]) == 4
         add_pod(cluster, "shop/cache", "ReplicaSet", EMPTY, node="infra-1")
 
         assert cluster.run(plan["next_command"])["refusal_codes"] == ["pods"]

@@ -384,7 +384,7 @@ class TestConsent:
         error = read_node(cluster.expand(plan=digest))["error"]
 
         assert (error["code"], is_running(cluster, "late-1")) == ("eviction-not-allowed", True)
-        preview = cluster.run(select_ours(error["commands"])[1])
+        preview = cluster.run(select_ours(error["commands"])[0])
         assert (preview["dry_run"], preview["retcode"]) == (True, 0)
 
     def test_approved_workload_may_move_twice(self, cluster):

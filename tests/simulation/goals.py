@@ -20,7 +20,7 @@ def check_request(cluster, outcome):
             yield from check_removed(cluster, name)
     elif outcome.function == "reboot_node":
         for name in outcome.names:
-            yield from check_rebooted(cluster, name)
+            yield from check_rebooted(cluster, name, outcome)
     elif outcome.function == "replace_node":
         [old] = outcome.names
         new = declared[outcome.new_name]
@@ -70,9 +70,9 @@ def _check_running(cluster, machine, node_roles):
         yield f"{name} has no working voter"
 
 
-def check_rebooted(cluster, name):
+def check_rebooted(cluster, name, outcome):
     node = cluster.node(name)
-    if not cluster.intentions.has_booted(name):
+    if not cluster.intentions.has_booted(name, outcome):
         yield f"{name} was not rebooted"
     if is_cordoned_by_us(node):
         yield f"{name} is cordoned"

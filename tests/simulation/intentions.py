@@ -128,8 +128,9 @@ class Intentions:
     def is_rebooting(self, name):
         return self._read_uid(name) in self._rebooting
 
-    def has_booted(self, name):
-        return self.boots_before[repr(self._reboot_request)][name] != self._describe_boot(name)
+    def has_booted(self, name, outcome):
+        request = sorted(set(outcome.names)), outcome.keywords.get("sls")
+        return self.boots_before[repr(request)][name] != self._describe_boot(name)
 
     def _describe_boot(self, name):
         machine = self._cluster.machine(name)

@@ -92,6 +92,8 @@ class Drain:
     remaining: list[PodObject] | None = field(default=None, init=False)
     abandoned: list[PodObject] = field(default_factory=list, init=False)
     _saved: str | None = field(default=None, init=False)
+    # When each workload will have been Ready for long enough.
+    _due: dict[Owner, float] = field(default_factory=dict, init=False)
     _recovered_at: float = field(default=-math.inf, init=False)
 
     @property
@@ -164,7 +166,10 @@ class Drain:
         def attempt() -> Pending | None:
             nonlocal waiting, reasons
             run.ensure_not_stopped()
-            reasons = self._find_shortages(waiting)
+            now = run.clock.now()
+            later = {each: reasons[each] for each in reasons if now < self._due.get(each, 0)}
+            due = {each: waiting[each] for each in waiting if each not in later}
+            reasons = later | self._find_shortages(due)
             if not reasons and self.disturbance.workloads:
                 # A Pod that is Ready has preempted all that it is going to.
                 with run.keep_alive():
@@ -263,7 +268,12 @@ class Drain:
             return {}
         with run.keep_alive():
             reasons = recovery.find_shortages(
-                run.cluster.kube, baselines, run.base_clock, is_leaving, reads_events
+                run.cluster.kube,
+                baselines,
+                run.base_clock,
+                is_leaving,
+                reads_events,
+                self._due.__setitem__,
             )
         # Every reboot leaves workloads short for a while, so only its plan gives any up.
         if not self.departure.returns:

@@ -101,6 +101,11 @@ class RunOptions:
     # Run only the plan whose digest starts with this. A suggested command must not do more, either.
     plan: str | None = option(None, parse_digest)
 
+    @property
+    def is_reviewed(self) -> bool:
+        """Whoever reviews plans must also see the one that a command with more consent has."""
+        return self.dry_run or bool(self.plan)
+
 
 def parse_options(declaration: Callable[..., T], arguments: Mapping[str, object]) -> T:
     """Build options from those of a runner function's arguments that the dataclass declares.

@@ -71,9 +71,9 @@ class BasePlan(ABC):
         """The nodes that the request covers, whether or not the plan changes them."""
 
     @property
-    @abstractmethod
     def terms(self) -> object:
-        """The options that decide how disruptive the plan is, in a form that JSON can hold."""
+        """The options that make the plan more disruptive but are no decisions, as JSON values."""
+        return None
 
     @property
     @abstractmethod
@@ -125,7 +125,7 @@ class BasePlan(ABC):
                 for each in added
                 if not each.may_arise and Decision(each.node, each.arises_from) not in approved
             }
-        losses = find_unapproved(self.accepted_losses, self.list_shown_losses(before))
+        losses = find_unapproved(self.accepted_losses, self.list_shown_losses(before), has_begun)
         return [*_describe_changes(added, dropped), *losses]
 
 

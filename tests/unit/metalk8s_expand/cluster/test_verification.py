@@ -209,9 +209,9 @@ FAULTS = ["drift", "agent", "static Pod", "member", "cluster ID", "alarm", "port
 @pytest.mark.parametrize(
     ("scope", "ignored"),
     [
-        ("EVERYTHING", ["taint"]),
-        ("AFTER_DEPLOYMENT", ["taint"]),
-        ("PLANNING", ["drift", "agent", "cluster ID", "alarm", "taint"]),
+        ("EVERYTHING", []),
+        ("AFTER_DEPLOYMENT", []),
+        ("PLANNING", ["drift", "agent", "cluster ID", "alarm"]),
         ("RUNNING", ["drift", "agent", "port", "taint"]),
         ("END_OF_RUN", ["drift", "agent", "static Pod", "alarm", "port", "taint"]),
         ("AUDIT", ["agent", "alarm"]),

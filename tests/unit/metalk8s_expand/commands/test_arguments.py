@@ -56,7 +56,7 @@ W_9 = {"profile": "worker", "address": "192.0.2.9"}
             ExpandRequest.parse("w-1", arguments={"max_parallel": 3}),
             {"probe": True, "skip_failed": True, "wait_s": 600, "plan": "0123abcd"},
             "salt-run metalk8s_expand.expand nodes=w-1 max_parallel=3 skip_failed=True probe=True"
-            " wait_s=600",
+            " wait_s=600 plan=0123abcd",
         ),
         (
             ExpandRequest.parse("0012"),

@@ -391,14 +391,13 @@ def test_first_advice_keeps_the_node_and_the_cordon_of_the_operator(cluster, com
     problems = cluster.run("health")["error"]["problem_details"]
     ways = [f"{PREFIX}expand w-1", PREFIX + command]
     assert [each["commands"] for each in notes if each["code"] == "node-partly-removed"] == [ways]
-    # Without our cordon, nothing is left of the removal.
+    # Without our cordon, nothing is left of a removal. A replacement has added its new node.
+    is_over = is_cordoned and "w-9" not in command
     found = [each["commands"] for each in problems if each["code"] == "removal-unfinished"]
-    assert found == ([] if is_cordoned else [ways])
+    assert found == ([] if is_over else [ways])
 
     report = cluster.expand("w-1")
-    assert select_nodes(report["note_details"], "removal-undone") == (
-        [] if is_cordoned else ["w-1"]
-    )
+    assert select_nodes(report["note_details"], "removal-undone") == ([] if is_over else ["w-1"])
     assert command not in list_commands([report, cluster.run("health"), cluster.plan()])
     assert bool(cluster.node("w-1")["spec"].get("unschedulable")) == is_cordoned
 

@@ -247,13 +247,24 @@ def describe_losses(losses: Iterable[Loss]) -> list[Problem]:
     return rows
 
 
-def find_unapproved(losses: Iterable[Loss], approved: Iterable[Mapping[str, Any]]) -> list[Problem]:
-    """Describe the losses that need consent, and that a stored plan does not list."""
-    counts: dict[LossKey, float] = defaultdict(int)
+def find_unapproved(
+    losses: Iterable[Loss], approved: Iterable[Mapping[str, Any]], has_begun: bool
+) -> list[Problem]:
+    """Describe the losses that need consent, and that a stored plan does not list.
+
+    The drains of a plan that ``has_begun`` may have moved Pods to its later nodes.
+    """
+    left: dict[LossKey, float] = defaultdict(int)
     for each in approved:
         # A plan of 0.7.0 has no counts.
-        counts[each["node"], each["name"], each["what"]] += each.get("count", math.inf)
-    new = [loss for loss in losses if loss.needs_consent and loss.count > counts[loss.key]]
+        key = "" if has_begun else each["node"], each["name"], each["what"]
+        left[key] += each.get("count", math.inf)
+    new = []
+    for loss in (each for each in losses if each.needs_consent):
+        key = "" if has_begun else loss.node, loss.name, loss.what
+        left[key] -= loss.count
+        if left[key] < 0:
+            new.append(loss)
     return [to_problem(Hint("a loss that it did not show: ", row)) for row in describe_losses(new)]
 
 

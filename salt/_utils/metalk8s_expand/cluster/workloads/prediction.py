@@ -238,7 +238,9 @@ def _find_earlier_losses(kube: Kube, departure: Departure, clock: Clock) -> list
     disturbance = None if departure.is_dead else load_disturbance(departure.node, departure.returns)
     if disturbance is None:
         return []
-    reasons = recovery.find_shortages(kube, disturbance.awaited, clock, reads_events=True)
+    # A Pod that is Ready by now is no loss yet, although the run will wait for it.
+    awaited = {owner: each._replace(ready_s=0) for owner, each in disturbance.awaited.items()}
+    reasons = recovery.find_shortages(kube, awaited, clock, reads_events=True)
     return [build_shortage_loss(departure.name, *each) for each in reasons.items()]
 
 

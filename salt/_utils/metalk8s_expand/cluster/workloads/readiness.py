@@ -18,13 +18,17 @@ MAX_EARLY_EXITS = 2
 
 
 def has_stayed_up(pod: PodObject, now: float, seconds: float = MIN_READY_S) -> bool:
+    return is_up(pod) and (not seconds or now >= read_last_change(pod) + seconds)
+
+
+def read_last_change(pod: PodObject) -> float:
     """A restart can be so quick that the kubelet never reports the Pod as not Ready."""
     times = [
         pod["metadata"].get("creationTimestamp"),
         get_condition(pod, "Ready").get("lastTransitionTime"),
         *(each.get("state", {}).get("running", {}).get("startedAt") for each in _list_main(pod)),
     ]
-    return is_up(pod) and (not seconds or now - max(map(_parse, times)) >= seconds)
+    return max(map(_parse, times))
 
 
 def was_up(pod: PodObject, now: float) -> bool:

@@ -12,12 +12,13 @@ from metalk8s_expand.cluster.nodes.termination import is_terminating
 from metalk8s_expand.cluster.workloads import drain_rules, owners, recovery_rules
 from metalk8s_expand.cluster.workloads.drain_rules import Owner, get_pod_identity, get_workload
 from metalk8s_expand.cluster.workloads.loss_rules import (
+    Consent,
     Loss,
     LossKey,
     find_pod_losses,
     format_scope,
 )
-from metalk8s_expand.cluster.workloads.readiness import was_up
+from metalk8s_expand.cluster.workloads.readiness import read_last_change, was_up
 from metalk8s_expand.cluster.workloads.recovery_rules import (
     Baseline,
     Disturbance,
@@ -62,6 +63,11 @@ class WorkloadWatch:
                 count = loss.count if self.is_approved and not loss.wait else math.inf
                 self._spare[loss.scope] = self._spare.get(loss.scope, 0) + count
             self.accepted.setdefault(loss.key, loss)
+
+    def limit(self, consent: Consent, node: str) -> Consent:
+        """Return the consent for a node that may have got approved Pods from earlier drains."""
+        losses = (replace(loss, node=node) for loss in self.accepted.values())
+        return consent.limit_to(losses) if self.is_approved else consent
 
     def count_spare(self, workload: Owner) -> float:
         return self._spare.get(format_scope(workload), 0)
@@ -171,10 +177,12 @@ def find_shortages(
     clock: Clock,
     is_leaving: PodFilter = lambda pod: False,
     reads_events: bool = False,
+    postpone: Callable[[Owner, float], object] = lambda owner, time: None,
 ) -> dict[Owner, str]:
     """Return why each workload has not been seen to recover. A Pod that is leaving does not count.
 
-    Events often have the best reason, but are too costly to poll.
+    Events often have the best reason, but are too costly to poll. If a workload only has to stay
+    as it is, ``postpone`` receives the time at which it is worth another look.
     """
     replicas = _list_replicas(kube, {each: baselines[each].selector for each in baselines}, clock)
     staying = {each: [pod for pod in replicas[each] if not is_leaving(pod)] for each in replicas}
@@ -202,7 +210,12 @@ def find_shortages(
         if not recovery_rules.is_short(
             baseline._replace(ready_s=0), staying[owner], obj, clock.now()
         ):
-            return f"its Pods have not stayed Ready for {baseline.ready_s} s without a restart"
+            postpone(
+                owner,
+                max(map(read_last_change, filter(drain_rules.is_up, staying[owner])))
+                + baseline.ready_s,
+            )
+            return f"its Pods must first stay Ready for {baseline.ready_s} s without a restart"
         events = warnings.get(owner.namespace, {})
         return recovery_rules.explain_shortage(replicas[owner], obj, events)
 

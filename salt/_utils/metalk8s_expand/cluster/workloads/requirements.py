@@ -20,10 +20,10 @@ _KINDS = {
     "persistentVolumeClaim": "PersistentVolumeClaim",
 }
 # The keys of an object. False if it is deleted, and None if the master may not read it.
-Keys = Collection[str] | bool | None
+DataKeys = Collection[str] | bool | None
 
 
-def read_keys(kube: Kube, namespace: str, kind: str, name: str) -> Keys:
+def read_keys(kube: Kube, namespace: str, kind: str, name: str) -> DataKeys:
     found = read_if_allowed(
         lambda: [kube.get(f"/api/v1/namespaces/{namespace}/{kind.lower()}s/{quote(name, '')}")]
     )
@@ -36,7 +36,7 @@ def read_keys(kube: Kube, namespace: str, kind: str, name: str) -> Keys:
     return {*(obj.get("data") or ()), *(obj.get("binaryData") or ())}
 
 
-def explain_missing(pods: Sequence[PodObject], read: Callable[[str, str, str], Keys]) -> str:
+def explain_missing(pods: Sequence[PodObject], read: Callable[[str, str, str], DataKeys]) -> str:
     for pod in pods:
         for kind, reference in _list_references(pod["spec"]):
             name = reference.get("secretName") or reference.get("claimName") or reference["name"]

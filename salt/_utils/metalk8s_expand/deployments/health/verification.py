@@ -153,8 +153,6 @@ class ClusterView:
             problems = health.find_node_problems(node, node_obj)
         else:
             problems = health.find_ready_problems(node_obj)
-        if scope.new_pods:
-            problems += health.find_out_of_service_problems(node_obj)
         if scope.agents:
             problems += health.find_agent_problems(list_agents(kube, [node.name]))
         if scope.control_plane and node.is_control_plane:
@@ -220,7 +218,11 @@ def _find_obstacles_to_pods(
     """A kubelet pushes its status, so its Node is Ready even if a firewall blocks its port."""
     if not names:
         return {}
-    problems = {name: pod_network.find_scheduling_problems(observed[name]) for name in names}
+    problems = {
+        name: pod_network.find_scheduling_problems(observed[name])
+        + health.find_out_of_service_problems(observed[name])
+        for name in names
+    }
     addresses = {name: address for name in names if (address := get_internal_ip(observed[name]))}
     for name, reason in find_unreachable_kubelets(addresses).items():
         message = (

@@ -71,19 +71,14 @@ def drain_node(expansion: Expansion, node: NodeSpec) -> Task[str]:
     assert update is not None, "only an existing Node is drained"
     ensure_not_terminating(expansion, node, "drain")
     yield from cordons.hold(expansion, node.name)
-    consent = expansion.plan.consent
-    if expansion.options.plan:
-        # The drain of another node may have sent an approved workload here.
-        losses = expansion.plan.accepted_losses
-        consent = consent.limit_to(replace(loss, node=node.name) for loss in losses)
     drain = Drain(
         run,
         Departure(update.before, ()),
-        consent,
+        run.workloads.limit(expansion.plan.consent, node.name),
         expansion.plan.drain_timeout_s,
         Hint(
             "declare its previous labels and taints, and run ",
-            run.build_command(dry_run=bool(expansion.options.plan)),
+            run.build_command(dry_run=expansion.options.is_reviewed),
         ),
         lambda: expansion.future_nodes,
         update.displaces,

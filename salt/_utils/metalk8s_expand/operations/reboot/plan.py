@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
@@ -74,10 +74,9 @@ class NodeRebootPlan:
     def needs(self, step: StepName) -> bool:
         if self.is_rebooted:
             return step in (StepName.REBOOT, StepName.VERIFY, StepName.UNCORDON, StepName.RECOVER)
-        is_recorded = self.record.baseline not in (None, NodeBaseline())
-        return {StepName.BASELINE: not is_recorded, StepName.PATCH: bool(self.saltenv)}.get(
-            step, True
-        )
+        if step is StepName.BASELINE:
+            return self.record.baseline in (None, NodeBaseline())
+        return step is not StepName.PATCH or bool(self.saltenv)
 
 
 @dataclass
@@ -105,11 +104,6 @@ class RebootPlan(BasePlan):
         return sorted([*self.done, *(node.name for node in self.nodes)])
 
     @property
-    def terms(self) -> object:
-        # They are all decisions.
-        return None
-
-    @property
     def accepted_losses(self) -> list[Loss]:
         return Consent(self.request.options.accept_loss).select_accepted(self.losses)
 
@@ -117,15 +111,15 @@ class RebootPlan(BasePlan):
     def rejection(self) -> errors.ExpandError | None:
         request, consent = self.request, Consent(self.request.options.accept_loss)
         refused = consent.select_refused(self.losses)
-        problems = [*self.refusals, *describe_losses(refused)]
+        problems = [*dict.fromkeys(self.refusals), *describe_losses(refused)]
         if not problems:
             return None
-        is_reviewed = request.options.dry_run or bool(request.options.plan)
-        command = request.build_command(accept_loss=consent.widen(refused), dry_run=is_reviewed)
+        command = request.build_command(
+            accept_loss=consent.widen(refused), dry_run=request.options.is_reviewed
+        )
         hint = None if self.refusals else Hint("to accept these losses: ", command)
-        codes = {problem.code for problem in problems}
-        classes = (ERROR_CLASSES[code] for code in ERROR_CLASSES if code in codes)
-        error = next(classes, errors.ConflictError)
+        found = {problem.code for problem in problems}
+        error = next((ERROR_CLASSES[k] for k in ERROR_CLASSES if k in found), errors.ConflictError)
         return build_rejection(
             request.preview_command, error, str(request.selection), problems, hint
         )
@@ -166,13 +160,6 @@ class RebootPlan(BasePlan):
             for pod in node["staying_pods"]:
                 # The drains of a begun plan move Pods to the later nodes.
                 yield Decision(node["node"], f"stopping {pod}", may_lapse=True, may_arise=True)
-
-    @staticmethod
-    def list_shown_losses(plan: SavedPlan) -> list[Mapping[str, Any]]:
-        """The drains of a begun plan move Pods, and so their losses, to its later nodes."""
-        losses = plan["accepted_losses"]
-        names = plan.get("names")
-        return [{**each, "node": name} for each in losses for name in names] if names else losses
 
 
 def plan_reboots(
@@ -219,8 +206,8 @@ def plan_reboots(
     plan.nodes.sort(
         key=lambda n: (not n.record.has_begun, not n.may_run_in_parallel, n.name in leaders)
     )
-    # The others may only have to wait for a host that is still booting.
-    if not any(each.is_rebooted for each in plan.nodes):
+    # The others may only have to wait for a node that comes first.
+    if not any(each.is_rebooted or each.name in plan.down for each in plan.nodes):
         workers = [each for each in plan.nodes if each.may_run_in_parallel]
         for each in [*workers[:1], *(each for each in plan.nodes if not each.may_run_in_parallel)]:
             plan.refusals += guards.find_cluster_problems(cluster, all_nodes, each.node, plan.down)
@@ -308,8 +295,7 @@ def _plan_node(
     saltenv = next((each for each in saltenvs if sls and cluster.files.has_sls(sls, each)), None)
     if sls and not saltenv:
         missing = f"the master has no state {sls} in the saltenvs {' and '.join(saltenvs)}"
-        if (problem := Problem("sls-not-found", missing)) not in plan.refusals:
-            plan.refusals.append(problem)
+        plan.refusals.append(Problem("sls-not-found", missing))
     pods = [] if is_rebooted else drain_rules.select_pods_to_evict(kube.list_cached_pods(name))
     if is_rebooted:
         message = "an earlier run has told it to shut down, so this one only finishes that"

@@ -86,15 +86,10 @@ class Reboot:
         self.boot = boots.Boot("", is_ending=False, is_inhibited=False)
         # Created before the boot, so that the verification need not wait for another renewal.
         self.kubelet: HeartbeatWatch | None = None
-        consent = Consent(self.options.accept_loss)
-        if self.options.plan:
-            # The drain of another node may have sent an approved workload here.
-            losses = self.run.workloads.accepted.values()
-            consent = consent.limit_to(replace(loss, node=self.name) for loss in losses)
         self.drain = Drain(
             self.run,
             Departure(plan.node, (), returns=True),
-            consent,
+            self.run.workloads.limit(Consent(self.options.accept_loss), self.name),
             self.options.drain_timeout_s,
             Command(f"kubectl uncordon {self.name}"),
             lambda: list(batch.plan.all_nodes.values()),
@@ -268,7 +263,7 @@ def reboot_host(reboot: Reboot) -> Task[str]:
         if options.if_needed:
             ask = partial(boots.read_needs, run.cluster.minions(), [name])
             if not (reason := (yield from reboot.call(ask)).get(name, "")):
-                note = f"it was {patched}not rebooted: dnf sees no need"
+                note = f"it was {patched}not rebooted, as it needs no reboot"
                 reboot.batch.notes.append(label_with_node("node-not-rebooted", name, note))
                 return "no reboot is needed"
         reboot.save(boot_id=reboot.boot.id)

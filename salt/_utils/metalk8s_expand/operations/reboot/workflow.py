@@ -54,7 +54,7 @@ def execute_reboots(run: RunContext, settings: Settings, plan: RebootPlan) -> Op
     remaining = () if batch.errors else tuple(batch.skipped)
     for each in plan.unreachable:
         # The plan has left the node out, so its approval cannot cover it.
-        command = plan.request.build_rest([str(each.node)], dry_run=bool(options.plan))
+        command = plan.request.build_rest([str(each.node)], dry_run=options.is_reviewed)
         hint = Hint("once it does: ", command)
         batch.errors[str(each.node)] = UnreachableError(each.message, code=each.code, hint=hint)
     if not batch.errors and not remaining:

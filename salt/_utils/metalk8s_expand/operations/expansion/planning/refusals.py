@@ -76,10 +76,7 @@ def check_consent(
     refused = plan.refused_losses
     if not refused:
         return None
-    command = repeat(
-        accept_loss=plan.consent.widen(refused),
-        dry_run=options.dry_run or bool(options.plan),
-    )
+    command = repeat(accept_loss=plan.consent.widen(refused), dry_run=options.is_reviewed)
     return build_rejection(
         plan.preview_command,
         ConflictError,
