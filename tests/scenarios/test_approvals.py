@@ -370,3 +370,21 @@ def test_advice_of_an_approved_run_deletes_no_data_that_came_late(cluster):
     [note] = cluster.run(command)["note_details"]
 
     assert_not_approved(cluster, note["commands"][-1])
+
+
+def test_digest_is_spent_for_each_node_that_it_has_finished(cluster):
+    cluster.add("w-2")
+    command = approve(cluster, "plan w-1,w-2 redeploy=True max_parallel=1")
+    interrupt(cluster, command, "deployment started", "w-1")
+    first, second = (command.replace("w-1,w-2", name) for name in ("w-1", "w-2"))
+
+    assert cluster.run(first)["ok"]
+    assert cluster.run(first)["error"]["code"] == "plan-changed"
+    assert cluster.run(second)["ok"]
+    assert cluster.run(command)["error"]["problem_details"][0]["code"] == "plan-applied"
+
+
+def test_begun_reboot_keeps_its_flags(cluster):
+    command = approve(cluster, "reboot_node w-1,cp-1 sls=patch if_needed=True dry_run=True")
+    interrupt(cluster, command, "patched", "w-1")
+    assert_not_approved(cluster, command.replace(" if_needed=True", ""))

@@ -75,6 +75,26 @@ def test_member_that_still_responds_counts_as_down(operator, cluster, command, i
     assert is_uncordoned or "reboot_node cp-1" in outcome.advice
 
 
+@pytest.mark.parametrize("arguments", ["sls=patch", "power_off=True"])
+def test_member_stays_down_when_another_request_takes_it_over(operator, cluster, arguments):
+    interrupt_shutdown(operator, "cp-1")
+    due = cluster.clock.time + 100
+    cluster.run_until_killed(f"reboot_node cp-1 {arguments}", lambda: cluster.clock.time > due)
+
+    assert operator.run("reboot_node cp-2").exit_code == 6
+
+
+@pytest.mark.parametrize("nodes", ["w-1", "'w-*'"])
+def test_any_selection_waits_for_the_workloads_of_a_reboot(cluster, nodes):
+    workers = {"node-role.kubernetes.io/node": ""}
+    cluster.replica_sets.start("web", "w-1", "w-2", fault="no image", nodeSelector=workers)
+    assert cluster.run("reboot_node w-1,w-2 drain_timeout_s=20")["retcode"] == 7
+
+    assert cluster.run(f"reboot_node {nodes} drain_timeout_s=20")["retcode"] == 7
+
+    assert (cluster.nodes_with("rebooted"), cluster.replica_sets.count_ready("web")) == (["w-1"], 1)
+
+
 def test_reboot_that_never_took_place_can_be_called_off(operator, cluster):
     cluster.minions.answers["cp-1", "cmd.shell"] = "Access denied"
     assert operator.run("reboot_node cp-1").exit_code == 8

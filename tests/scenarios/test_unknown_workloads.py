@@ -54,9 +54,12 @@ def test_label_that_a_daemon_set_selects_guards_its_files(operator, cluster):
     assert cluster.run(outcome.advice[0])["accepted_losses"]
 
 
+@pytest.mark.parametrize("group", ["example.com", "apps"])
 @pytest.mark.parametrize(("policy", "exit_code"), [("Never", 7), ("Always", 0)])
-def test_pod_of_an_unknown_controller_may_not_come_back(operator, cluster, policy, exit_code):
-    kind = {"kind": "Workflow", "group": "example.com", "plural": "workflows"}
+def test_pod_of_an_unknown_controller_may_not_come_back(
+    operator, cluster, policy, exit_code, group
+):
+    kind = {"kind": "Workflow", "group": group, "plural": "workflows"}
     cluster.replica_sets.start("build", "w-1", volumes=[EMPTY], restartPolicy=policy, **kind)
 
     outcome = operator.run("remove_node w-1 accept_loss=ns/build:data drain_timeout_s=20")
@@ -125,13 +128,24 @@ def test_members_of_a_stateful_set_take_turns(operator, cluster, function, nodes
     assert min(counts) == 2
 
 
-def test_members_that_can_only_run_on_one_node_need_consent(operator, cluster):
+@functions
+def test_member_in_a_crash_loop_does_not_count(operator, cluster, function):
+    sets = cluster.replica_sets
+    sets.start("db", "w-1", "w-2", "cp-1", **STATEFUL)
+    cluster.on_tick = lambda: sets.restart(sets.list_pods("db")[1], 5, 9, is_ready=True)
+
+    assert operator.execute(f"{function} w-1 drain_timeout_s=60").exit_code == 7
+    assert "db-1" not in cluster.kube.evicted
+
+
+@functions
+def test_members_that_can_only_run_on_one_node_need_consent(operator, cluster, function):
     cluster.replica_sets.start("db", "w-1", "w-1", nodeSelector={HOSTNAME_LABEL: "w-1"}, **STATEFUL)
 
-    outcome = operator.run("reboot_node w-1")
+    outcome = operator.run(f"{function} w-1")
 
     assert (outcome.exit_code, read_consent(outcome)) == (5, "ns/db")
-    assert operator.run(outcome.advice[0]).exit_code == 0
+    assert cluster.follow_preview(f"{outcome.advice[0]} dry_run=True")["ok"]
 
 
 def test_budget_decides_for_a_stateful_set(operator, cluster):

@@ -127,7 +127,8 @@ def begin(
     )
     run.journal.cover_nodes(names, redeployments)
     if is_resumed:
-        _save(opts, BEGUN + plan.kind, {**approved, "is_partial": names < set(approved["names"])})
+        kind = BEGUN + plan.kind
+        _save(opts, kind, {**approved, "kind": kind, "running": sorted(names)})
     elif digest:
         # Another release may have computed the digest that the operator passes.
         begun = {**plan.serialize_begun(), **arguments}
@@ -137,8 +138,13 @@ def begin(
 
 
 def finish(opts: Opts, digest: str | None, report: Mapping[str, Any]) -> None:
-    """Spend the digest of a successful run, unless that has covered only some of its nodes."""
-    if not digest or (cache.load_plan(opts, digest, f"{BEGUN}*") or {}).get("is_partial"):
+    """Record a success. The digest is spent for the nodes of the run, or else for all of them."""
+    if not digest:
+        return
+    begun = cache.load_plan(opts, digest, f"{BEGUN}*") or {}
+    finished = {*begun.get("finished", ()), *begun.get("running", ())}
+    if finished and finished < set(begun["names"]):
+        _save(opts, begun["kind"], {**begun, "finished": sorted(finished)})
         return
     cache.delete_plans(opts, BEGUN, lambda plan: plan.get("digest", "").startswith(digest))
     try:

@@ -29,7 +29,7 @@ def read_down(kube: Kube) -> dict[str, UnfinishedReboot]:
 def find_down(kube: Kube, record: JournalRecord | None) -> dict[str, UnfinishedReboot]:
     down = {}
     for name, each in (record.reboots if record else {}).items():
-        node_obj = kube.node(name) if each.boot_id and not each.is_done else None
+        node_obj = kube.node(name) if each.ending_boot_id and not each.is_done else None
         if node_obj and (owns_node(each, node_obj) or _may_be_stopping(kube, name, each, node_obj)):
             down[name] = UnfinishedReboot(name, each, node_obj)
     return down
@@ -37,7 +37,7 @@ def find_down(kube: Kube, record: JournalRecord | None) -> dict[str, UnfinishedR
 
 def _may_be_stopping(kube: Kube, name: str, reboot: RebootRecord, node_obj: NodeObject) -> bool:
     """An uncordon does not take a shutdown back. A kubelet that keeps running shows that."""
-    if health.get_boot_id(node_obj) != reboot.boot_id:
+    if health.get_boot_id(node_obj) != reboot.ending_boot_id:
         return False
     renewal = read_renewal(kube, name)
     return not renewal or parse_timestamp(renewal) < reboot.since + SHUTDOWN_TIMEOUT_S

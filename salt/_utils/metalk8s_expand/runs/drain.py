@@ -525,7 +525,7 @@ class _Evictor:
         drain, guard, self._held = self._drain, self._run.replicas, {}
         awaited = drain.disturbance.awaited
         for pod in pods:
-            loss = guard.find_risk(self._kube, pod, awaited)
+            loss = guard.find_risk(self._kube, pod, awaited, self._clock.now())
             # CoreDNS is only given up by a plan, once it has failed to recover.
             if loss and (loss.ends_workload or not drain.consent.covers(loss)):
                 self._held[get_pod_identity(pod)] = loss

@@ -111,7 +111,8 @@ class BasePlan(ABC):
 
     def differences(self, before: SavedPlan, has_begun: bool = False) -> list[Problem]:
         """Describe what an approval of the plan ``before`` does not cover."""
-        approved = set(self.list_decisions(before))
+        finished = before.get("finished", ())
+        approved = {each for each in self.list_decisions(before) if each.node not in finished}
         current = set(
             self.list_decisions(self.serialize_begun() if has_begun else self.serialize())
         )

@@ -58,6 +58,7 @@ def test_every_fact_about_a_node_is_stored() -> None:
             "uid",
             "patch",
             ("power_off",),
+            "first boot",
             "boot",
             journal_record.NodeBaseline({"p": "id"}, {"/srv": "/"}),
         ),

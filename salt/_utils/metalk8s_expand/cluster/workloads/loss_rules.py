@@ -401,8 +401,10 @@ def ends_by_itself(pod: PodObject) -> bool:
 
 
 def may_not_be_replaced(pod: PodObject) -> bool:
-    """A custom controller may take the end of its Pod for the end of its work."""
-    return ends_by_itself(pod) and drain_rules.get_workload(pod).is_custom
+    """Any controller but a Job may take the end of its Pod for the end of its work."""
+    owner = drain_rules.get_workload(pod)
+    is_job = owner.kind == "Job" and not owner.is_custom
+    return ends_by_itself(pod) and not is_job and drain_rules.find_controller(pod) is not None
 
 
 def find_pod_losses(node: str, pod: PodObject, keeps_host: bool = False) -> Iterator[Loss]:

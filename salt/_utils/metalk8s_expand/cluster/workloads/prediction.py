@@ -107,7 +107,12 @@ def predict_losses(
             staying.append(pod)
     dead = {departure.name for departure in departures if departure.is_dead}
     alive = [pod for pod in pods if pod["spec"]["nodeName"] not in dead]
-    for loss in replica_guard.predict_losses(kube, alive, staying):
+    lasting = [
+        pod
+        for pod in alive
+        if format_pod_name(pod) in reasons or format_scope(get_workload(pod)) in explained
+    ]
+    for loss in replica_guard.predict_losses(kube, alive, staying + lasting, clock.now()):
         losses[loss.node].append(loss)
     rejections = _predict_rejections(kube, groups, clock)
     for pod, origin in [*((pod, pod) for pod in pods), *placed.victims]:

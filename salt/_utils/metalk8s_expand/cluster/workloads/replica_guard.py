@@ -1,4 +1,4 @@
-"""Hold back the Pods that a disruption budget should protect, but none does.
+"""Hold back the Pods that a disruption budget should protect, and foresee where no wait can help.
 
 * A StatefulSet may be a quorum, so one of its Pods only goes while all others are Ready.
 * MetalK8s gives CoreDNS no budget, so its last Ready replica stays until the evicted ones are back.
@@ -22,14 +22,22 @@ from metalk8s_expand.cluster.workloads.drain_rules import (
 )
 from metalk8s_expand.cluster.workloads.loss_rules import Loss, LossCode, build_loss, format_scope
 from metalk8s_expand.cluster.workloads.placement import matches_labels
+from metalk8s_expand.cluster.workloads.readiness import has_stayed_up
 from metalk8s_expand.cluster.workloads.recovery_rules import (
     Baseline,
     build_shortage_loss,
+    count_ready_s,
     explain_shortage,
     is_short,
 )
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE, PodObject, get_labels
+from metalk8s_expand.platform.kubernetes.objects import (
+    SYSTEM_NAMESPACE,
+    PodObject,
+    get_labels,
+    get_name,
+)
+from metalk8s_expand.platform.messages import Problem, label_with_node
 
 DNS_LABEL, DNS_APP = "k8s-app", "kube-dns"
 QUORUM_RISK = "may lose its quorum"
@@ -43,13 +51,13 @@ class ReplicaGuard:
         self.released: set[str] = set()
 
     def find_risk(
-        self, kube: Kube, pod: PodObject, baselines: Mapping[Owner, Baseline]
+        self, kube: Kube, pod: PodObject, baselines: Mapping[Owner, Baseline], now: float
     ) -> Loss | None:
         """Return the loss for which a Pod has to stay for now."""
         owner, node = get_workload(pod), pod["spec"]["nodeName"]
         is_dns = (owner.namespace, get_labels(pod).get(DNS_LABEL)) == (SYSTEM_NAMESPACE, DNS_APP)
         if not (is_up(pod) and is_dns and owner in baselines):
-            return _find_quorum_risk(kube, pod, self.released)
+            return _find_quorum_risk(kube, pod, now, self.released)
         replicas = list_dns_replicas(kube)
         left = [each for each in replicas if get_pod_identity(each) not in self.released]
         obj = owners.read_owner(kube, owner) if sum(map(is_up, left)) <= 1 else None
@@ -61,46 +69,74 @@ class ReplicaGuard:
 
 
 def predict_losses(
-    kube: Kube, pods: Sequence[PodObject], staying: Sequence[PodObject]
+    kube: Kube, pods: Sequence[PodObject], lasting: Sequence[PodObject], now: float
 ) -> Iterator[Loss]:
-    """The ``staying`` Pods are all down at once, so no wait could avoid their loss."""
-    for group in group_by_owner(staying).values():
-        others = {get_pod_identity(pod) for pod in group[1:]}
-        if others and (loss := _find_quorum_risk(kube, group[0], others)):
-            detail = f"{len(group)} of its Pods can only run here"
-            yield replace(loss, detail=detail, wait=None)
-    yield from filter(None, (_find_quorum_risk(kube, pod) for pod in pods))
+    """The ``lasting`` Pods stay down after their eviction, so no wait would let a second one go."""
+    together = {
+        owner: set(map(get_pod_identity, group))
+        for owner, group in group_by_owner(filter(is_up, lasting)).items()
+        if len(group) > 1
+    }
+    for pod in pods:
+        group = together.get(get_workload(pod), set())
+        if loss := _find_quorum_risk(kube, pod, now, group):
+            detail = f"{len(group)} of its Pods would be down at once"
+            yield replace(loss, detail=detail, wait=None) if group else loss
+
+
+def find_budget_problems(kube: Kube, node: str, staying: Sequence[PodObject]) -> Iterator[Problem]:
+    """The staying Pods are all down at once, so their budget must spare that many at its best."""
+    ready = list(filter(is_up, staying))
+    for namespace in sorted({pod["metadata"]["namespace"] for pod in ready}):
+        pods = [pod for pod in ready if pod["metadata"]["namespace"] == namespace]
+        for budget in _list_budgets(kube, namespace):
+            count, status = (
+                sum(_selects_pod(budget, pod) for pod in pods),
+                budget.get("status") or {},
+            )
+            spare = max(0, status.get("expectedPods", 0) - status.get("desiredHealthy", 0))
+            # An operator changes its own budget once it sees the cordon, as for a switchover.
+            if count > spare and not budget["metadata"].get("ownerReferences"):
+                message = (
+                    f"the disruption budget {namespace}/{get_name(budget)} allows at most {spare}"
+                    f" of its Pods to be down, and {count} can only run here; relax it"
+                )
+                yield label_with_node("disruption-budget", node, message)
 
 
 def list_dns_replicas(kube: Kube) -> list[PodObject]:
     return kube.pods(SYSTEM_NAMESPACE, {"labelSelector": f"{DNS_LABEL}={DNS_APP}"})
 
 
-def list_budgets(kube: Kube, namespace: str) -> list[dict[str, Any]]:
+def _list_budgets(kube: Kube, namespace: str) -> list[dict[str, Any]]:
     return kube.list_all(f"/apis/policy/v1/namespaces/{namespace}/poddisruptionbudgets")
 
 
-def selects_pod(budget: Mapping[str, Any], pod: PodObject) -> bool:
+def _selects_pod(budget: Mapping[str, Any], pod: PodObject) -> bool:
     selector = budget["spec"].get("selector")
     return selector is not None and matches_labels(selector, get_labels(pod))
 
 
-def _find_quorum_risk(kube: Kube, pod: PodObject, leaving: Collection[str] = ()) -> Loss | None:
+def _find_quorum_risk(
+    kube: Kube, pod: PodObject, now: float, leaving: Collection[str] = ()
+) -> Loss | None:
     owner, uid = get_workload(pod), get_pod_identity(pod)
     if owner.kind != "StatefulSet" or not is_up(pod):
         return None
     obj = owners.read_owner(kube, owner) or {}
     wanted = owners.get_spec(obj).get("replicas", 1)
-    if wanted < 2 or any(selects_pod(each, pod) for each in list_budgets(kube, owner.namespace)):
+    if wanted < 2 or any(_selects_pod(each, pod) for each in _list_budgets(kube, owner.namespace)):
         return None
     others = [
         each
         for each in owners.list_pods(kube, owner.namespace, owners.build_selector(obj, pod))
         if get_workload(each) == owner and get_pod_identity(each) not in {uid, *leaving}
     ]
-    if sum(map(is_up, others)) >= wanted - 1:
+    if sum(has_stayed_up(each, now, count_ready_s(obj)) for each in others) >= wanted - 1:
         return None
-    detail = f"it has no disruption budget, and lacks a Pod: {explain_shortage(others, obj, {})}"
+    is_complete = sum(map(is_up, others)) >= wanted - 1
+    reason = "one has only just become Ready" if is_complete else explain_shortage(others, obj, {})
+    detail = f"it has no disruption budget, and needs its other Pods: {reason}"
     hint = f"repair that Pod, or add accept_loss={format_scope(owner)}"
     wait = BlockedPod(format_pod_name(pod), Cause.REPLICA, f"{owner} {QUORUM_RISK}: {detail}", hint)
     node = pod["spec"]["nodeName"]

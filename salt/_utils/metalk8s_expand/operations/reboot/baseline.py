@@ -16,6 +16,7 @@ from metalk8s_expand.cluster.workloads.readiness import has_stayed_up, was_up
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject, get_name
 from metalk8s_expand.platform.messages import Problem, to_problem
+from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.record import NodeBaseline
 
 # Prints a line for each path. A device may get another name with each boot, but keeps its UUID.
@@ -30,12 +31,10 @@ done
 
 
 def read_baseline(
-    cluster: ClusterContext,
-    node: NodeObject,
-    volumes: Sequence[loss_rules.PersistentVolumeObject],
-    now: float,
+    run: RunContext, node: NodeObject, volumes: Sequence[loss_rules.PersistentVolumeObject]
 ) -> NodeBaseline:
     """``volumes`` are those of the whole cluster. One without a Pod may get one at any time."""
+    cluster, now = run.cluster, run.clock.now()
     pods = cluster.kube.list_node_pods(get_name(node))
     paths = {
         (each["spec"].get("local") or each["spec"]["hostPath"])["path"]
@@ -60,8 +59,9 @@ def read_baseline(
 
 
 def find_regressions(
-    cluster: ClusterContext, name: str, baseline: NodeBaseline, is_rebooted: bool, now: float
+    run: RunContext, name: str, baseline: NodeBaseline, is_rebooted: bool
 ) -> Iterator[Problem]:
+    cluster, now = run.cluster, run.clock.now()
     pods = cluster.kube.list_node_pods(name)
     for subject, old_id in baseline.pods.items():
         own = [pod for pod in pods if _name(pod) == subject]

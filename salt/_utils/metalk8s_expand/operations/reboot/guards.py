@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from functools import partial
 
 from metalk8s_expand.cluster.context import ClusterContext
@@ -11,12 +11,9 @@ from metalk8s_expand.cluster.etcd.members import find_by_node
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.health import is_ready
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
-from metalk8s_expand.cluster.workloads.drain_rules import is_up
-from metalk8s_expand.cluster.workloads.replica_guard import list_budgets, selects_pod
 from metalk8s_expand.deployments.health import monitor_peers, verification
 from metalk8s_expand.platform.errors import QuorumError
-from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject, get_name
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_name
 from metalk8s_expand.platform.messages import Hint, Problem, label_with_node, to_problem
 from metalk8s_expand.runs import leadership
 from metalk8s_expand.runs.context import RunContext
@@ -57,23 +54,3 @@ def find_cluster_problems(
         problems += leadership.request_transfer(run, etcd, members, member, ()).reasons
     problems += map(describe, down.values() if problems else ())
     return [label_with_node("reboot-unsafe", name, Hint(problem)) for problem in problems]
-
-
-def find_budget_problems(kube: Kube, node: str, staying: Sequence[PodObject]) -> Iterator[Problem]:
-    """The staying Pods are all down at once, so their budget must spare that many at its best."""
-    ready = list(filter(is_up, staying))
-    for namespace in sorted({pod["metadata"]["namespace"] for pod in ready}):
-        pods = [pod for pod in ready if pod["metadata"]["namespace"] == namespace]
-        for budget in list_budgets(kube, namespace):
-            count, status = (
-                sum(selects_pod(budget, pod) for pod in pods),
-                budget.get("status") or {},
-            )
-            spare = max(0, status.get("expectedPods", 0) - status.get("desiredHealthy", 0))
-            # An operator changes its own budget once it sees the cordon, as for a switchover.
-            if count > spare and not budget["metadata"].get("ownerReferences"):
-                message = (
-                    f"the disruption budget {namespace}/{get_name(budget)} allows at most {spare}"
-                    f" of its Pods to be down, and {count} can only run here; relax it"
-                )
-                yield label_with_node("disruption-budget", node, message)

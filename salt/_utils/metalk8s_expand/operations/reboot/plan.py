@@ -17,6 +17,7 @@ from metalk8s_expand.cluster.workloads import drain_rules
 from metalk8s_expand.cluster.workloads.drain_rules import Owner, format_pod_name, get_workload
 from metalk8s_expand.cluster.workloads.loss_rules import Consent, Departure, Loss, describe_losses
 from metalk8s_expand.cluster.workloads.prediction import predict_losses
+from metalk8s_expand.cluster.workloads.replica_guard import find_budget_problems
 from metalk8s_expand.operations.reboot import guards
 from metalk8s_expand.operations.reboot.request import MODES, RebootRequest
 from metalk8s_expand.platform import errors, messages
@@ -150,7 +151,7 @@ class RebootPlan(BasePlan):
     def list_decisions(plan: SavedPlan) -> Iterator[Decision]:
         yield Decision("", "the state to apply", str(plan["sls"]))
         yield Decision("", "max_parallel", str(plan["max_parallel"]))
-        yield from (Decision("", mode) for mode in MODES if plan.get(mode))
+        yield from (Decision("", mode, str(plan.get(mode, False))) for mode in MODES)
         for node in plan["nodes"]:
             yield Decision(node["node"], "its reboot", ",".join(node["roles"]))
             for key in {"uid", "boot_id"}.intersection(node):
@@ -173,8 +174,7 @@ def plan_reboots(
     journal = read_journal(cluster.kube)
     owners = unfinished.select_open(journal, all_nodes, settings.nodes)
     plan = RebootPlan(request, all_nodes, owners, find_down(cluster.kube, journal))
-    records = _select_current(unfinished.check_reboots(journal, all_nodes), clock.now())
-    plan.records = records
+    plan.records = _select_current(unfinished.check_reboots(journal, all_nodes), clock.now())
     selected = _select_nodes(cluster, settings, plan, clock.now())
     addresses = {name: get_internal_ip(all_nodes[name]) for name in selected}
     duplicates.prefetch_machines(cluster, addresses)
@@ -183,7 +183,7 @@ def plan_reboots(
     if request.options.if_needed and not request.options.sls:
         needed = set(boots.read_needs(cluster.minions(), list(current)))
     for name in addresses:
-        record, boot = records[name], current.get(name)
+        record, boot = plan.records[name], current.get(name)
         is_rebooted = bool(record.boot_id) and (not boot or boot[:2] != (record.boot_id, False))
         if not boot and not is_rebooted:
             ping = Command(f"salt {name} test.ping")
@@ -194,7 +194,7 @@ def plan_reboots(
             plan.nodes.append(_plan_node(cluster, plan, name, None if is_rebooted else boot, clock))
             plan.nodes[-1].steps = [each for each in steps if plan.nodes[-1].needs(each.name)]
         else:
-            records[name] = replace(record, is_done=True)
+            plan.records[name] = replace(record, is_done=True)
             message = "dnf sees no need for a reboot, so it is left alone"
             plan.warnings.append(label_with_node("node-not-rebooted", name, message))
     responsive = {name: addresses[name] for name in current}
@@ -254,10 +254,12 @@ def _select_nodes(
 def _join(old: RebootRecord, new: RebootRecord) -> RebootRecord:
     """A reboot counts for every request that asks for no more than it does."""
     is_enough = new.sls in ("", old.sls) and "power_off" not in set(new.modes) - set(old.modes)
-    if old.requests and old.baseline and old.boot_id and is_enough:
+    if old.requests and old.boot_id and not old.is_done and is_enough:
         return replace(old, requests=old.requests + new.requests)
     is_same = (old.sls, old.modes, old.is_done) == (new.sls, new.modes, False)
-    return replace(new, requests=old.requests * is_same + new.requests, baseline=old.baseline)
+    keys = old.requests * is_same + new.requests
+    ending = "" if old.is_done else old.ending_boot_id
+    return replace(new, requests=keys, baseline=old.baseline, ending_boot_id=ending)
 
 
 def _explain_exclusion(
@@ -303,7 +305,7 @@ def _plan_node(
     others = [each for each in plan.all_nodes.values() if each is not node]
     prediction = predict_losses(kube, [Departure(node, pods, returns=True)], others, clock)
     plan.losses += prediction.losses[name]
-    plan.refusals += guards.find_budget_problems(kube, name, prediction.staying)
+    plan.refusals += find_budget_problems(kube, name, prediction.staying)
     staying = {format_pod_name(pod): get_workload(pod) for pod in prediction.staying}
     workloads = set(map(get_workload, pods))
     boot_id = boot.id if boot else record.boot_id

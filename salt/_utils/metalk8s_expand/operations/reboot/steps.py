@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import signal
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
@@ -141,11 +140,7 @@ def guard(reboot: Reboot, step: StepName = StepName.GUARD) -> Task[str]:
 
 def record_baseline(reboot: Reboot) -> Task[str]:
     batch, node = reboot.batch, reboot.plan.node
-    found = yield from reboot.call(
-        lambda: baseline.read_baseline(
-            reboot.run.cluster, node, batch.volumes, reboot.run.clock.now()
-        )
-    )
+    found = yield from reboot.call(lambda: baseline.read_baseline(batch.run, node, batch.volumes))
     passes = None
     if health.is_ready(node):
         error = yield from batch.pod_test.test_node(reboot.name, is_optional=True)
@@ -189,7 +184,7 @@ def apply_state(reboot: Reboot) -> Task[str]:
     yield from _prepare_shutdown(reboot, StepName.PATCH)
     # The state may reboot the host itself. That counts, unless the host is to be powered off.
     old_id = reboot.boot.id
-    reboot.save(boot_id="" if reboot.options.power_off else old_id)
+    reboot.save(boot_id="" if reboot.options.power_off else old_id, ending_boot_id=old_id)
     arguments = [sls, {"__kwarg__": True, "saltenv": reboot.plan.saltenv}]
     watch, query_at = JobWatch(run), run.clock.monotonic() + MINION_INTERVAL_S
 
@@ -216,7 +211,7 @@ def apply_state(reboot: Reboot) -> Task[str]:
         if not has_succeeded(job.read_first_returns().get(name)):
             yield from _wait_for_host(reboot, StepName.PATCH)
         result = sanitize_json(job.read_first_returns().get(name))
-    is_cut_short = reboot.boot.id != old_id and (result is None or _was_terminated(result))
+    is_cut_short = reboot.boot.id != old_id and orchestration_result.was_cut_short(result)
     if not is_cut_short and not has_succeeded(result):
         reboot.save(boot_id="")
         failures = list(orchestration_result.find_minion_failures({name: result}))
@@ -225,14 +220,6 @@ def apply_state(reboot: Reboot) -> Task[str]:
         raise errors.DeployError(message, code="sls-failed", problems=problems, hint=RETRY_HINT)
     reboot.batch.patched.append(name)
     return f"{sls} applied until the host rebooted" if is_cut_short else f"{sls} applied"
-
-
-def _was_terminated(result: object) -> bool:
-    """Return whether states have failed, but only as those do that a shutdown ends."""
-    states = result.values() if isinstance(result, dict) else ()
-    failed = [each for each in states if isinstance(each, dict) and each.get("result") is False]
-    codes = {(each.get("changes") or {}).get("retcode") for each in failed}
-    return bool(codes) and codes <= {-signal.SIGTERM, 128 + signal.SIGTERM}
 
 
 def check_next_boot(reboot: Reboot) -> Task[str]:
@@ -266,7 +253,7 @@ def reboot_host(reboot: Reboot) -> Task[str]:
                 note = f"it was {patched}not rebooted, as it needs no reboot"
                 reboot.batch.notes.append(label_with_node("node-not-rebooted", name, note))
                 return "no reboot is needed"
-        reboot.save(boot_id=reboot.boot.id)
+        reboot.save(boot_id=reboot.boot.id, ending_boot_id=reboot.boot.id)
         minions = run.cluster.minions(resends=False)
         output = boots.INHIBITED
         while output == boots.INHIBITED and not reboot.is_rebooted:
@@ -374,11 +361,7 @@ def verify_node(reboot: Reboot) -> Task[str]:
 
     def find_regressions() -> Sequence[Problem]:
         with run.keep_alive():
-            return list(
-                baseline.find_regressions(
-                    run.cluster, name, before, reboot.is_rebooted, run.clock.now()
-                )
-            )
+            return list(baseline.find_regressions(run, name, before, reboot.is_rebooted))
 
     wait = Wait(
         "the node to work as before",

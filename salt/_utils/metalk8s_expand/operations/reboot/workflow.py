@@ -90,7 +90,7 @@ def _run_node(
     elif not node.record.has_begun and (reason := explain_stop()):
         batch.skipped[name] = reason
     else:
-        if node.record.has_begun and (earlier := recovery_rules.load_disturbance(node.node, True)):
+        if earlier := recovery_rules.load_disturbance(node.node, is_open=True):
             run.workloads.disturbances[name] = earlier
         batch.active[name] = node
         yield from batch.run_steps(name, node.steps, Reboot(batch, node))

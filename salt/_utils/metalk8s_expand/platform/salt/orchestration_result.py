@@ -11,6 +11,7 @@ import math
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from signal import SIGTERM
 from typing import Any, TypedDict, cast
 
 from metalk8s_expand.platform.console.formatting import MAX_FIRST_NAMES
@@ -230,6 +231,13 @@ def find_minion_failures(returns: Mapping[str, Any]) -> Iterator[Problem]:
         for key, raw_state in _list_failed_states(minion_return):
             state = sanitize(raw_state.get("__id__") or key)
             yield to_problem(Hint(f"on {minion}, state {state!r}: ", _summarize_comment(raw_state)))
+
+
+def was_cut_short(state_return: object) -> bool:
+    """Return whether a job has not returned, or has only failed as a shutdown makes it fail."""
+    failed = [each for _, each in _list_failed_states(state_return)]
+    codes = {as_mapping(each.get("changes")).get("retcode") for each in failed}
+    return state_return is None or (bool(codes) and codes <= {-SIGTERM, 128 + SIGTERM})
 
 
 def truncate_failures(failures: Sequence[Problem]) -> list[Problem]:

@@ -153,8 +153,10 @@ class RebootRecord:
     sls: str
     # The flags of the request that are set, such as ``power_off``.
     modes: tuple[str, ...] = ()
-    # The boot that is to end. Empty until the host may have been told to shut down.
+    # The boot whose end completes the request, once the host may have been told to shut down.
     boot_id: str = ""
+    # The last boot that any request may have told to end.
+    ending_boot_id: str = ""
     # These two only while the node is in progress. The arguments are those of the last attempt.
     baseline: NodeBaseline | None = None
     arguments: Mapping[str, object] = field(default_factory=dict)
@@ -457,6 +459,7 @@ def _parse_reboot(fields: Mapping[str, Any]) -> RebootRecord:
         requests=tuple(map(str, fields["requests"])),
         modes=tuple(map(str, fields.get("modes", ()))),
         since=parse_timestamp(fields["since"]),
+        ending_boot_id=str(fields.get("ending_boot_id", fields["boot_id"])),
         baseline=baseline or None,
         arguments={**fields.get("arguments", {})},
         is_done=fields["is_done"] is True,
