@@ -57,6 +57,10 @@ class Intentions:
         self._has_reboot_ended = False
         # The UIDs of the Nodes that a reboot has cordoned, and that nothing has taken over since.
         self._rebooting = set()
+        # The nodes that a run has rebooted, and that no run has finished since.
+        self._unfinished_boots = set()
+        # Whether a host was shutting down when the last command began.
+        self._is_host_stopping = False
         # The approved commands that have succeeded.
         self.spent = set()
 
@@ -76,6 +80,7 @@ class Intentions:
         self._rebooting &= {nodes[name]["metadata"]["uid"] for name in held}
         self._leaving &= held | self._removed.keys()
         self._unwanted, self._named = set(), set()
+        self._is_host_stopping = any(each.stops_at for each in self._cluster.machines.values())
         if keywords.get("dry_run") or function == "report":
             return
         names = arguments[0] if arguments else keywords.get("nodes", keywords.get("node"))
@@ -104,7 +109,7 @@ class Intentions:
         for name in request[0]:
             if name in self._cluster.addresses:
                 # A reboot that another request has left unfinished counts for this one, too.
-                is_inherited = name in self.rebooted
+                is_inherited = name in self.rebooted or name in self._unfinished_boots
                 before.setdefault(name, None if is_inherited else self._describe_boot(name))
             # Another request may finish a reboot, or ask for a new one.
             if self.rebooted.get(name, [request])[0] != request:
@@ -118,6 +123,7 @@ class Intentions:
         latest = self._cluster.read_latest_report()
         if (latest.get("started") or 0) >= self._cluster.called_at and latest["retcode"] == 0:
             ended = list(filter(self.has_rebooted, set(outcome.names)))
+            self._unfinished_boots -= set(outcome.names)
             for name in ended:
                 del self.rebooted[name]
             self._has_reboot_ended = bool(outcome.result and not outcome.fault)
@@ -146,6 +152,7 @@ class Intentions:
     def note_event(self, kind, name):
         if kind == "rebooted":
             self.rebooted[name] = self._describe_reboot(name)
+            self._unfinished_boots.add(name)
         if kind == "cordon changed" and self._cluster.process.function == "reboot_node":
             self._rebooting.add(self._read_uid(name))
         if name not in self._unwanted or kind not in NO_RETURN:
@@ -159,7 +166,8 @@ class Intentions:
     def note_outcome(self, outcome):
         cluster = self._cluster
         self._note_reboot_outcome(outcome)
-        if outcome.fault and outcome.fault.kind in INTERRUPTIONS and self._unwanted:
+        has_fault = outcome.fault and outcome.fault.kind in INTERRUPTIONS
+        if (has_fault or self._is_host_stopping) and self._unwanted:
             journal = read_journal(cluster.kube) if cluster.is_api_up else None
             names = filter(journal.is_dismantled, self._unwanted) if journal else self._unwanted
             self.possibly_removed.update(names)

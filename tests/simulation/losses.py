@@ -71,7 +71,7 @@ def leaves_no_workload_down(cluster, outcome):
         is_released = outcome.keywords.get("force") or name in sets.released
         if outcome.exit_code == 0 and not (is_released or _accepts(outcome, scope)):
             yield f"{scope} lacks a Pod"
-        elif name not in named and not outcome.fault:
+        elif name not in named and not outcome.fault and sets.is_visibly_short(name):
             yield f"{scope} lacks a Pod, but is not in the report"
 
 

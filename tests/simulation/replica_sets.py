@@ -200,6 +200,11 @@ class ReplicaSets:
     def is_short(self, name):
         return self.count_ready(name) < self.sets[name].obj["spec"]["replicas"]
 
+    def is_visibly_short(self, name):
+        """Nothing shows that a Pod is going to crash."""
+        pods = [pod for pod in self.list_pods(name) if "containerStatuses" not in pod["status"]]
+        return sum(map(_is_ready, pods)) < self.sets[name].obj["spec"]["replicas"]
+
     def note_eviction(self, pod):
         """Call this while the Pod still counts as Ready."""
         name = pod["metadata"].get("generateName", "").removesuffix("-")

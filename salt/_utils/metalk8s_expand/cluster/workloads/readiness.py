@@ -18,6 +18,9 @@ MAX_EARLY_EXITS = 2
 
 
 def has_stayed_up(pod: PodObject, now: float, seconds: float = MIN_READY_S) -> bool:
+    """Even with 0 ``seconds``, one look is not enough for a Pod that has crashed before."""
+    if any(each.get("restartCount") for each in _list_main(pod)):
+        seconds = max(seconds, MIN_READY_S)
     return is_up(pod) and (not seconds or now >= read_last_change(pod) + seconds)
 
 

@@ -18,7 +18,7 @@ from metalk8s_expand.cluster.workloads.loss_rules import (
     find_pod_losses,
     format_scope,
 )
-from metalk8s_expand.cluster.workloads.readiness import read_last_change, was_up
+from metalk8s_expand.cluster.workloads.readiness import MIN_READY_S, read_last_change, was_up
 from metalk8s_expand.cluster.workloads.recovery_rules import (
     Baseline,
     Disturbance,
@@ -154,9 +154,7 @@ class WorkloadWatch:
             for owner, baseline in disturbance.workloads.items():
                 if baseline.working > baselines.get(owner, Baseline("", 0)).working:
                     # A Pod that nothing has waited for may only just have started.
-                    baselines[owner] = (
-                        baseline if owner in self.stalled else baseline._replace(ready_s=0)
-                    )
+                    baselines[owner] = baseline._replace(ready_s=0)
                 nodes.setdefault(owner, []).append(node)
         return [
             {
@@ -207,15 +205,11 @@ def find_shortages(
                 cause = ", because it tolerates the cordon" * drain_rules.tolerates_cordon(pod)
                 return f"Pod {name} is on {node}{cause}"
         baseline, obj = baselines[owner], objects.get(owner) or {}
-        if not recovery_rules.is_short(
-            baseline._replace(ready_s=0), staying[owner], obj, clock.now()
-        ):
-            postpone(
-                owner,
-                max(map(read_last_change, filter(drain_rules.is_up, staying[owner])))
-                + baseline.ready_s,
-            )
-            return f"its Pods must first stay Ready for {baseline.ready_s} s without a restart"
+        if not recovery_rules.is_short(baseline, staying[owner], obj, math.inf):
+            ready_s = max(baseline.ready_s, MIN_READY_S)
+            ready = filter(drain_rules.is_up, staying[owner])
+            postpone(owner, max(map(read_last_change, ready)) + ready_s)
+            return f"its Pods must first stay Ready for {ready_s} s without a restart"
         events = warnings.get(owner.namespace, {})
         return recovery_rules.explain_shortage(replicas[owner], obj, events)
 
