@@ -128,7 +128,7 @@ class HostWatch:
                     raise DeployError(
                         f"cannot {step} the node: its minion does not respond",
                         code="minion-unresponsive",
-                        hint=Hint("to install it again: ", node.command()),
+                        hint=Hint("to install it again: ", run.build_command()),
                     )
                 yield MAX_SURVEY_AGE_S
 

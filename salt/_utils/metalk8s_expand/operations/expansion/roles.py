@@ -46,7 +46,7 @@ def label_node(expansion: Expansion, node: NodeSpec) -> None:
         raise ConflictError(
             "cannot add the roles: its Node was deleted during the run",
             code="node-deleted",
-            hint=Hint("to add it again: ", node.command()),
+            hint=Hint("to add it again: ", node.command(plan=expansion.options.plan)),
         )
     earlier = get_unverified_addition(run, node_obj)
     taints = earlier.previous_taints if earlier else manifest.list_tainted_roles(node_obj)
@@ -174,7 +174,7 @@ def withdraw_roles(
         notes.append(
             Hint(
                 f"it keeps {', '.join(served)}, which it already serves; to finish: ",
-                node.command(redeploy=True),
+                node.command(redeploy=True, plan=expansion.options.plan),
             )
         )
     if is_host_idle:

@@ -124,7 +124,9 @@ def _roll_back_roles(expansion: Expansion, node: NodeSpec, job: ActiveJob | None
     """Take back a node's new roles, even after a stop, unless its deployment still needs them."""
     notes = expansion.rolled_back[node.name]
     added = expansion.plans[node.name].role_change.added
-    finish = Hint("; to finish adding its roles: ", node.command(redeploy=True))
+    finish = Hint(
+        "; to finish adding its roles: ", node.command(redeploy=True, plan=expansion.options.plan)
+    )
     if job and job.is_confirmed:
         notes.append(Hint(f"that job needs its labels for {', '.join(added)}", finish))
         return

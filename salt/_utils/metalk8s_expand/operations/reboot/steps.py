@@ -153,8 +153,8 @@ def record_baseline(reboot: Reboot) -> Task[str]:
 
 
 def cordon_node(reboot: Reboot) -> Task[str]:
-    is_new = yield from reboot.call(partial(node_registration.cordon, reboot.kube, reboot.name))
-    return "cordoned" if is_new else NOTHING_TO_DO
+    request = partial(node_registration.cordon, reboot.kube, reboot.name, reboot.record.uid)
+    return "cordoned" if (yield from reboot.call(request)) else NOTHING_TO_DO
 
 
 def drain_node(reboot: Reboot) -> Task[str]:

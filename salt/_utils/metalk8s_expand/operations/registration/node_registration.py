@@ -41,7 +41,7 @@ from metalk8s_expand.operations.registration.ownership_store import StoredRecord
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, SettingsError
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import AttemptLimit, Kube, retry_on_conflict
-from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels, get_uid
 from metalk8s_expand.platform.messages import Command, Hint, Problem, join_hints, to_problem
 
 log = logging.getLogger(__name__)
@@ -213,12 +213,12 @@ def release_from_deployment(kube: Kube, name: str, annotations: Collection[str])
     retry_on_conflict(attempt, _limit_attempts(name))
 
 
-def cordon(kube: Kube, name: str) -> bool:
-    """Return whether the Node was schedulable. An existing cordon keeps its owner."""
+def cordon(kube: Kube, name: str, uid: str | None = None) -> bool:
+    """Return whether the Node with this UID was schedulable. An existing cordon keeps its owner."""
 
     def attempt() -> bool:
         node_obj = kube.node(name)
-        if node_obj is None or is_cordoned(node_obj):
+        if node_obj is None or is_cordoned(node_obj) or uid not in (None, get_uid(node_obj)):
             return False
         annotations = {CORDON_ANNOTATION: "true", **_end_drain()}
         metadata = {**_build_preconditions(node_obj), "annotations": annotations}

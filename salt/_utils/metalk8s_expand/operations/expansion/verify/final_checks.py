@@ -254,7 +254,11 @@ def fail_lost_nodes(expansion: Expansion, plan: Plan) -> None:
         for node in nodes:
             name = node.name
             if error := _explain_loss(
-                node, snapshot.nodes.get(name), verdicts[name], silent.get(name)
+                expansion.options.plan,
+                node,
+                snapshot.nodes.get(name),
+                verdicts[name],
+                silent.get(name),
             ):
                 errors[name] = error
         # A restarted API server or an election can make a node look unhealthy for a moment.
@@ -289,6 +293,7 @@ def fail_lost_nodes(expansion: Expansion, plan: Plan) -> None:
 
 
 def _explain_loss(
+    digest: str | None,
     node: NodeSpec,
     node_obj: NodeObject | None,
     problems: Sequence[Problem],
@@ -298,7 +303,7 @@ def _explain_loss(
         return ConflictError(
             "cannot add the node: its Node was deleted during the run",
             code="node-deleted",
-            hint=Hint("to add it again: ", node.command()),
+            hint=Hint("to add it again: ", node.command(plan=digest)),
         )
     if termination.is_terminating(node_obj):
         return termination.build_error(node_obj, "add", node)
@@ -307,7 +312,7 @@ def _explain_loss(
         problems = [silence, *(each for each in problems if each.code != "node-not-ready")]
     if not problems:
         return None
-    hint = Hint("check that its host is running, and then: ", node.command())
+    hint = Hint("check that its host is running, and then: ", node.command(plan=digest))
     if problems[0].code == BLACKOUT_CODE:
         hint = advise_on_blackout([node.name])
     return DeployError(

@@ -254,7 +254,7 @@ def _verify_kubelet_version(expansion: Expansion, node: NodeSpec) -> Task[None]:
             " host: ",
             Command("type -a kubelet; dnf versionlock list; cat /etc/salt/grains"),
             "; then deploy the node again: ",
-            node.command(redeploy=True, probe=expansion.options.probe),
+            node.command(redeploy=True, plan=expansion.options.plan, probe=expansion.options.probe),
             Hint("; then finish the replacement: ", replacement) if replacement else "",
         ),
     )

@@ -156,7 +156,9 @@ def _build_failure(
     if is_held:
         # The whole request would also deploy its other nodes untested.
         command = build_replacement_command(expansion, probe=False)
-        command = command or expansion.settings.node(name).command(probe=False)
+        command = command or expansion.settings.node(name).command(
+            probe=False, plan=expansion.options.plan
+        )
         hint = Hint(hint, "; it stays cordoned until it passes; to release it untested: ", command)
     problems = [each for each in error.problems if isinstance(each, Problem)]
     return DeployError(
