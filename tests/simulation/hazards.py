@@ -68,6 +68,7 @@ def find_hazards(cluster, action, name):
     # A reboot finishes the nodes that it has started.
     is_reboot = cluster.process.function == "reboot_node"
     starts = ["step guard started"] if is_reboot else DISRUPTIVE_STEPS
+    is_in_time &= not (is_reboot and cluster.intentions.has_begun_reboot(name))
     if action in starts and fault and fault.kind == STOP and is_in_time:
         yield AFTER_STOP
     if action in LOCKED and fault and fault.kind == world.LOCK_LOST:

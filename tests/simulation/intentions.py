@@ -134,6 +134,9 @@ class Intentions:
     def is_rebooting(self, name):
         return self._read_uid(name) in self._rebooting
 
+    def has_begun_reboot(self, name):
+        return self.is_rebooting(name) or name in self._unfinished_boots
+
     def has_booted(self, name, outcome):
         request = sorted(set(outcome.names)), outcome.keywords.get("sls")
         return self.boots_before[repr(request)][name] != self._describe_boot(name)
