@@ -53,7 +53,7 @@ from metalk8s_expand.platform.kubernetes.objects import (
     get_name,
     parse_resources,
 )
-from metalk8s_expand.platform.messages import join_hints
+from metalk8s_expand.platform.messages import Command, Hint, Text, join_hints
 
 PERSISTENT_VOLUMES = "/api/v1/persistentvolumes"
 
@@ -87,7 +87,7 @@ def predict_losses(
     explained = {loss.scope for each in losses.values() for loss in each if loss.ends_workload}
     read_owner = cache(partial(owners.read_owner, kube))
     returning = {each.name: each for each in departures if each.returns}
-    reasons = {
+    reasons: dict[str, Text] = {
         format_pod_name(pod): "only this node can run it"
         for each in returning.values()
         for pod in _select_confined(kube, each.node, each.pods, nodes)
@@ -101,7 +101,7 @@ def predict_losses(
         if not home or name not in reasons or loss_rules.ends_by_itself(pod):
             continue
         if obstacle := _explain_no_return(pod, home.node):
-            reasons[name] += f", and {obstacle}"
+            reasons[name] = Hint(reasons[name], ", and ", obstacle)
         else:
             del reasons[name]
             staying.append(pod)
@@ -160,10 +160,11 @@ def _list_lasting_claims(pod: PodObject) -> list[Claim]:
     return [(pod["metadata"]["namespace"], each["claimName"]) for each in claims if each]
 
 
-def _explain_no_return(pod: PodObject, node: NodeObject) -> str:
+def _explain_no_return(pod: PodObject, node: NodeObject) -> Text:
     """Return why the scheduler would not put a Pod back on its node after our uncordon."""
     if cordoned_by := describe_external_cordon(node):
-        return f"the cordon of {cordoned_by} stays"
+        uncordon = Command(f"kubectl uncordon {get_name(node)}")
+        return Hint(f"the cordon of {cordoned_by} stays, unless you first run: ", uncordon)
     taints = placement.list_blocking_taints(pod["spec"], node)
     # Kubernetes sets and removes its own taints with the Node's conditions.
     is_repelled = any(not taint["key"].startswith("node.kubernetes.io/") for taint in taints)

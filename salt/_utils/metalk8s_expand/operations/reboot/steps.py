@@ -181,7 +181,6 @@ def drain_node(reboot: Reboot) -> Task[str]:
 def apply_state(reboot: Reboot) -> Task[str]:
     run, name, sls = reboot.run, reboot.name, reboot.options.sls
     yield from _wait_for_host(reboot, StepName.PATCH)
-    yield from _prepare_shutdown(reboot, StepName.PATCH)
     # The state may reboot the host itself. That counts, unless the host is to be powered off.
     old_id = reboot.boot.id
     reboot.save(boot_id="" if reboot.options.power_off else old_id, ending_boot_id=old_id)
@@ -198,19 +197,21 @@ def apply_state(reboot: Reboot) -> Task[str]:
             query_at = run.clock.monotonic() + MINION_INTERVAL_S
         return [_explain_silence(reboot) if watch.unresponsive else to_problem("it is running")]
 
-    minions = run.cluster.minions(resends=False)
-    with closing(minions.start_job([name], "state.sls", arguments)) as job:
-        reboot.batch.jobs[name, StepName.PATCH] = job.get_id()
-        wait = Wait(f"the state {sls}", reboot.batch.settings.deploy_timeout)
-        try:
+    wait = Wait(f"the state {sls}", reboot.batch.settings.deploy_timeout)
+    try:
+        yield from _prepare_shutdown(reboot, StepName.PATCH)
+        job = run.cluster.minions(resends=False).start_job([name], "state.sls", arguments)
+        with closing(job):
+            reboot.batch.jobs[name, StepName.PATCH] = job.get_id()
             yield from reboot.wait(StepName.PATCH, wait, find_problems)
-        except errors.DeadlineError:
-            # A reset that ends a hanging state is not that state's reboot.
-            reboot.save(boot_id=reboot.record.boot_id if watch.unresponsive else "")
-            raise
-        if not has_succeeded(job.read_first_returns().get(name)):
-            yield from _wait_for_host(reboot, StepName.PATCH)
-        result = sanitize_json(job.read_first_returns().get(name))
+            if not has_succeeded(job.read_first_returns().get(name)):
+                yield from _wait_for_host(reboot, StepName.PATCH)
+            result = sanitize_json(job.read_first_returns().get(name))
+    except errors.ExpandError as error:
+        # Unless the host has gone down, a later boot is not the work of the state.
+        if not watch.unresponsive and error.code != "boot-timeout":
+            reboot.save(boot_id="")
+        raise
     is_cut_short = reboot.boot.id != old_id and orchestration_result.was_cut_short(result)
     if not is_cut_short and not has_succeeded(result):
         reboot.save(boot_id="")
