@@ -255,8 +255,7 @@ def reboot_host(reboot: Reboot) -> Task[str]:
                 reboot.batch.notes.append(label_with_node("node-not-rebooted", name, note))
                 return "no reboot is needed"
         reboot.save(boot_id=reboot.boot.id, ending_boot_id=reboot.boot.id)
-        minions = run.cluster.minions(resends=False)
-        output = boots.INHIBITED
+        minions, output = run.cluster.minions(resends=False), boots.INHIBITED
         while output == boots.INHIBITED and not reboot.is_rebooted:
             yield from _prepare_shutdown(reboot, StepName.REBOOT)
             output = boots.request_shutdown(minions, name, reboot.boot, options.power_off)
@@ -280,7 +279,7 @@ def reboot_host(reboot: Reboot) -> Task[str]:
 def _prepare_shutdown(reboot: Reboot, step: StepName) -> Task[None]:
     """An earlier step may have taken long, so every condition is checked again."""
     if (yield from reboot.call(reboot.drain.has_new_pods)):
-        yield from reboot.drain.evict()
+        yield from drain_node(reboot)
     yield from reboot.call(partial(_ensure_cordoned, reboot))
     yield from guard(reboot, step)
     reboot.run.ensure_step_can_start(step)

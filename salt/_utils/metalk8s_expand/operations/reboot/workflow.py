@@ -87,7 +87,7 @@ def _run_node(
     run.clock.tick()
     if batch.errors:
         batch.skipped[name] = f"the run has ended at {next(iter(batch.errors))}"
-    elif not node.record.has_begun and (reason := explain_stop()):
+    elif not (node.record.baseline or node.is_rebooted) and (reason := explain_stop()):
         batch.skipped[name] = reason
     else:
         if earlier := recovery_rules.load_disturbance(node.node, is_open=True):
