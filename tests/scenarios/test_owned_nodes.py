@@ -124,6 +124,17 @@ def test_removal_takes_the_node_over(operator, cluster):
     assert operator.run("remove_node w-1").exit_code == operator.run("health").exit_code == 0
 
 
+def test_refusal_suggests_the_removal_that_has_taken_a_reboot_over(operator, cluster):
+    interrupt_shutdown(operator, "cp-1")
+    cluster.kill_when(lambda: cluster.nodes_with("snapshot"))
+    operator.execute("remove_node cp-1 drain_timeout_s=20")
+
+    outcome = operator.run("reboot_node cp-2")
+
+    assert (outcome.exit_code, "reboot_node cp-1" in outcome.advice) == (6, False)
+    assert "remove_node cp-1 drain_timeout_s=20" in outcome.advice
+
+
 def test_request_counts_the_nodes_that_another_one_has_done(operator, cluster):
     cluster.workloads.protect("w-2")
     nightly = "reboot_node w-1,w-2,cp-1 sls=patch drain_timeout_s=20"

@@ -18,14 +18,14 @@ from metalk8s_expand.platform.messages import Hint, Problem, label_with_node, to
 from metalk8s_expand.runs import leadership
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.down_nodes import discount
-from metalk8s_expand.runs.unfinished import UnfinishedReboot, describe
+from metalk8s_expand.runs.unfinished import UnfinishedByNode, describe
 
 
 def find_cluster_problems(
     cluster: ClusterContext,
     nodes: Mapping[str, NodeObject],
     node: NodeObject,
-    down: Mapping[str, UnfinishedReboot],
+    down: UnfinishedByNode,
     going_down: Collection[str] = (),
     run: RunContext | None = None,
 ) -> list[Problem]:

@@ -32,7 +32,7 @@ from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import NodeBaseline, RebootRecord
 from metalk8s_expand.runs.plans import BasePlan, Decision, SavedPlan, build_rejection
 from metalk8s_expand.runs.steps import PlannedStep, Step, StepName
-from metalk8s_expand.runs.unfinished import UnfinishedByNode, UnfinishedReboot
+from metalk8s_expand.runs.unfinished import UnfinishedByNode
 
 # After this time without progress, the same command asks for new reboots.
 REQUEST_LIFETIME_S = 24 * 3600
@@ -85,7 +85,7 @@ class RebootPlan(BasePlan):
     request: RebootRequest
     all_nodes: dict[str, NodeObject]
     owners: UnfinishedByNode
-    down: Mapping[str, UnfinishedReboot]
+    down: UnfinishedByNode
     # As the run stores them, including those of other requests.
     records: dict[str, RebootRecord] = field(default_factory=dict)
     # The selected nodes that have work left, in their order.
