@@ -107,6 +107,10 @@ def suggests_only_the_request(cluster, outcome):
     if outcome.function not in (*RUNS, "plan"):
         return
     for line in list_ways_forward(outcome):
+        # A refusal suggests the command of the reboot that stands in its way.
+        is_owner = any(map(cluster.intentions.has_begun_reboot, list_names(line)))
+        if is_owner and "reboot-unsafe" in outcome.codes:
+            continue
         for command in line.split(" && "):
             yield from compare(outcome.command, command)
     for error in outcome.errors:
