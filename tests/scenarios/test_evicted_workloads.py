@@ -14,7 +14,7 @@ from tests.simulation.cluster import METALK8S
 from tests.simulation.events import select_destructive
 from tests.simulation.machines import KUBELET
 from tests.simulation.outcomes import select_ours
-from tests.simulation.replica_sets import DNS, FAULTS, NO_IMAGE, NO_ROOM, QUOTA
+from tests.simulation.replica_sets import DNS, FAULTS, NO_IMAGE, NO_ROOM, QUOTA, STEADY_S
 
 pytestmark = pytest.mark.heavy
 
@@ -60,6 +60,7 @@ def list_codes(result):
 def test_removal_stops_before_the_wipe_and_quotes_the_cause(operator, cluster, kind, fault):
     cluster.replica_sets.start("shop", "w-1", "cp-1", fault=fault, kind=kind, **KINDS[kind])
     cluster.replica_sets.start("healthy", "w-1")
+    cluster.wait(STEADY_S)
 
     report = operator.execute("remove_node w-1 drain_timeout_s=20").report
 
