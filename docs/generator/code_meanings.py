@@ -542,7 +542,7 @@ MEANINGS = {
         "The removal is refused because it would put etcd's quorum at risk, or etcd has an alarm."
     ),
     "quorum-at-risk": "The change would put etcd's quorum at risk.",
-    "reboot-called-off": "The Node was uncordoned or deleted before its reboot.",
+    "reboot-called-off": "The Node was deleted, or its cordon has changed, before its reboot.",
     "reboot-failed": "The host still has its old boot ID two minutes after it was told to reboot.",
     "reboot-unfinished": "A reboot has begun to change the node, and has not verified it.",
     "reboot-unsafe": "etcd or the Kubernetes API would not work while the node reboots.",

@@ -252,6 +252,16 @@ def test_pod_that_could_not_return_needs_consent(operator, cluster, bar):
     assert (outcome.exit_code, read_consent(outcome), outcome.events) == (5, "ns/db", [])
 
 
+def test_cordon_that_comes_after_the_plan_keeps_the_staying_pods_running(operator, cluster):
+    start_database(cluster)
+    cluster.when(lambda: cluster.kube.pod_network.created_pods, lambda: cluster.cordon("w-1"))
+    cluster.kube.pod_network.created_pods.clear()
+
+    outcome = operator.execute("reboot_node w-1")
+
+    assert (outcome.codes, cluster.kube.evicted) == ({"reboot-called-off"}, [])
+
+
 @pytest.mark.parametrize("command", ["reboot_node w-1", "remove_node w-1"])
 def test_only_grafana_needs_consent_among_the_add_ons(operator, cluster, command):
     for scope, volumes in {

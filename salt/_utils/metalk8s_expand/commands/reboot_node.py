@@ -116,9 +116,8 @@ def _render_plan(
         actions = tuple((step.name.value, step.purpose) for step in REBOOT_STEPS if step in planned)
         blocks.append(Block(header=header, rows=rows, complete=True))
         blocks.append(Block(header=("step", "action"), rows=actions, complete=True))
-    blocks += render_losses(plan.accepted_losses) + render_warnings(
-        [*plan.warnings, *plan.unreachable]
-    )
+    blocks += render_losses(plan.accepted_losses)
+    blocks += render_warnings([*plan.warnings, *plan.unreachable])
     action = "power off" if plan.request.options.power_off else "reboot"
     summary = f"{format_count(len(plan.nodes), 'node')} to {action}"
     if (limit := plan.request.options.max_parallel) > 1:

@@ -121,9 +121,8 @@ class RebootPlan(BasePlan):
         hint = None if self.refusals else Hint("to accept these losses: ", command)
         found = {problem.code for problem in problems}
         error = next((ERROR_CLASSES[k] for k in ERROR_CLASSES if k in found), errors.ConflictError)
-        return build_rejection(
-            request.preview_command, error, str(request.selection), problems, hint
-        )
+        nodes = str(request.selection)
+        return build_rejection(request.preview_command, error, nodes, problems, hint)
 
     def serialize(self) -> SavedPlan:
         options, warnings = self.request.options, [*self.warnings, *self.unreachable]

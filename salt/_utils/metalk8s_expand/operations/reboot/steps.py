@@ -110,9 +110,8 @@ class Reboot:
             with self.run.keep_alive():
                 return request()
 
-        error = errors.UnreachableError
-        wait = Wait(what, CHECK_TIMEOUT_S, node=self.name, hint=RETRY_HINT, error=error)
-        return retry(wait, attempt, self.run.clock)
+        wait = Wait(what, CHECK_TIMEOUT_S, hint=RETRY_HINT, error=errors.UnreachableError)
+        return retry(replace(wait, node=self.name), attempt, self.run.clock)
 
     def wait(
         self, step: StepName, wait: Wait, find: Callable[[], Sequence[Problem]]
@@ -287,9 +286,12 @@ def _prepare_shutdown(reboot: Reboot, step: StepName) -> Task[None]:
 
 def _ensure_cordoned(reboot: Reboot) -> None:
     node = reboot.kube.node(reboot.name) or {}
-    if not cordon.is_cordoned(node) or get_uid(node) != get_uid(reboot.plan.node):
+    # Someone else's cordon would keep the staying Pods out, which the plan has not shown.
+    owners = set(map(cordon.describe_external_cordon, (node, reboot.plan.node)))
+    is_barred = reboot.plan.staying and len(owners) > 1
+    if is_barred or not cordon.is_cordoned(node) or get_uid(node) != reboot.record.uid:
         raise errors.ConflictError(
-            "its Node was uncordoned or deleted, so the host was not rebooted",
+            "its Node was deleted, or its cordon has changed, so the host was not rebooted",
             code="reboot-called-off",
             hint=Hint("to reboot it after all: ", reboot.run.build_command()),
             retry=False,
