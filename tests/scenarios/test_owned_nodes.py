@@ -4,8 +4,8 @@ import pytest
 
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned
 from metalk8s_expand.cluster.nodes.manifest import OUT_OF_SERVICE_TAINT
-from metalk8s_expand.runs.journal import record
 from tests.fakes.keys import FakeKeys
+from tests.scenarios.test_reboots import read_journal_unseen
 from tests.simulation import situations
 from tests.simulation.cluster import METALK8S
 from tests.simulation.outcomes import select_ours
@@ -16,11 +16,6 @@ pytestmark = pytest.mark.heavy
 @pytest.fixture
 def operator(tmp_path):
     return situations.create_operator(tmp_path, METALK8S, ("cp-1", "cp-2", "w-1", "w-2"))
-
-
-def read_journal_unseen(cluster):
-    stored = cluster.kube.objects["/api/v1/namespaces/kube-system/configmaps"][record.NAME]
-    return record.parse_config_map(stored)
 
 
 def interrupt_shutdown(operator, name, arguments=""):

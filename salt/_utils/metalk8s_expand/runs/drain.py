@@ -522,8 +522,9 @@ class _Evictor:
 
     def _release(self, pods: Sequence[PodObject]) -> list[PodObject]:
         """Return the Pods that may go now, and hold the others back."""
-        drain, guard, self._held = self._drain, self._run.replicas, {}
+        drain, guard = self._drain, self._run.replicas
         awaited = drain.disturbance.awaited
+        self._held = {}
         for pod in pods:
             loss = guard.find_risk(self._kube, pod, awaited, self._clock.now())
             # CoreDNS is only given up by a plan, once it has failed to recover.

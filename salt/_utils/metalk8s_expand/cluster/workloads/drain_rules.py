@@ -57,6 +57,11 @@ class Owner(NamedTuple):
         """Whether it is a custom resource. No built-in controller has a dot in its group."""
         return "." in self.api_version
 
+    @property
+    def is_job(self) -> bool:
+        """Other controllers, such as Volcano's, also have a kind of that name."""
+        return self.kind == "Job" and not self.is_custom
+
 
 def select_pods_to_evict(pods: Iterable[PodObject]) -> list[PodObject]:
     return [pod for pod in pods if _must_be_evicted(pod)]

@@ -254,14 +254,17 @@ def find_unapproved(
 
     The drains of a plan that ``has_begun`` may have moved Pods to its later nodes.
     """
+
+    def build_key(node: str, name: str, what: str) -> LossKey:
+        return ("" if has_begun else node), name, what
+
     left: dict[LossKey, float] = defaultdict(int)
     for each in approved:
         # A plan of 0.7.0 has no counts.
-        key = "" if has_begun else each["node"], each["name"], each["what"]
-        left[key] += each.get("count", math.inf)
+        left[build_key(each["node"], each["name"], each["what"])] += each.get("count", math.inf)
     new = []
     for loss in (each for each in losses if each.needs_consent):
-        key = "" if has_begun else loss.node, loss.name, loss.what
+        key = build_key(*loss.key)
         left[key] -= loss.count
         if left[key] < 0:
             new.append(loss)
@@ -402,8 +405,7 @@ def ends_by_itself(pod: PodObject) -> bool:
 
 def may_not_be_replaced(pod: PodObject) -> bool:
     """Any controller but a Job may take the end of its Pod for the end of its work."""
-    owner = drain_rules.get_workload(pod)
-    is_job = owner.kind == "Job" and not owner.is_custom
+    is_job = drain_rules.get_workload(pod).is_job
     return ends_by_itself(pod) and not is_job and drain_rules.find_controller(pod) is not None
 
 

@@ -82,7 +82,9 @@ def predict_losses(
         losses[departure.name] = find_losses(kube, departure, lambda: nodes, elsewhere)
         losses[departure.name] += _find_earlier_losses(kube, departure, clock)
         for pod in departure.daemons:
-            losses[departure.name] += loss_rules.find_pod_losses(departure.name, pod, True)
+            losses[departure.name] += loss_rules.find_pod_losses(
+                departure.name, pod, keeps_host=True
+            )
 
     explained = {loss.scope for each in losses.values() for loss in each if loss.ends_workload}
     read_owner = cache(partial(owners.read_owner, kube))
@@ -219,7 +221,7 @@ def find_losses(
 
 
 def _fails_job(kube: Kube, owner: Owner, pods: Sequence[PodObject], evicted_count: int) -> bool:
-    if (owner.kind, owner.is_custom) != ("Job", False):
+    if not owner.is_job:
         return False
     return loss_rules.fails_job(owners.read_owner(kube, owner) or {}, pods, evicted_count)
 

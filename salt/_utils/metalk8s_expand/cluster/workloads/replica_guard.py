@@ -71,7 +71,11 @@ class ReplicaGuard:
 def predict_losses(
     kube: Kube, pods: Sequence[PodObject], lasting: Sequence[PodObject], now: float
 ) -> Iterator[Loss]:
-    """The ``lasting`` Pods stay down after their eviction, so no wait would let a second one go."""
+    """Yield the quorums that evicting these Pods puts at risk.
+
+    The ``lasting`` ones stay down after their eviction. If a StatefulSet has several, waiting for
+    one to come back cannot help, so its loss needs consent in the plan.
+    """
     together = {
         owner: set(map(get_pod_identity, group))
         for owner, group in group_by_owner(filter(is_up, lasting)).items()
@@ -90,10 +94,8 @@ def find_budget_problems(kube: Kube, node: str, staying: Sequence[PodObject]) ->
     for namespace in sorted({pod["metadata"]["namespace"] for pod in ready}):
         pods = [pod for pod in ready if pod["metadata"]["namespace"] == namespace]
         for budget in _list_budgets(kube, namespace):
-            count, status = (
-                sum(_selects_pod(budget, pod) for pod in pods),
-                budget.get("status") or {},
-            )
+            count = sum(_selects_pod(budget, pod) for pod in pods)
+            status = budget.get("status") or {}
             spare = max(0, status.get("expectedPods", 0) - status.get("desiredHealthy", 0))
             # An operator changes its own budget once it sees the cordon, as for a switchover.
             if count > spare and not budget["metadata"].get("ownerReferences"):

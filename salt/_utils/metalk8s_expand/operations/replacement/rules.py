@@ -92,7 +92,7 @@ class Observation:
         return self.machine_id == report.machine_id
 
     @property
-    def is_out_of_service(self) -> bool:
+    def is_leaving(self) -> bool:
         """Whether a removal has begun, and the operator has not put the node back to work."""
         node = self.node or {}
         return self.is_partly_removed and (cordon.is_cordoned(node) or not health.is_ready(node))
@@ -183,7 +183,7 @@ def _find_reason_to_remove_first(observed: Observation, force: bool) -> str | No
         return "both nodes use the same host, which is wiped in between"
     if observed.keeps_name or observed.keeps_address:
         return f"both nodes have the same {'name' if observed.keeps_name else 'address'}"
-    if observed.is_out_of_service or termination.is_terminating(observed.node):
+    if observed.is_leaving or termination.is_terminating(observed.node):
         return "the removal of the old node has already begun"
     if force:
         return "the old node is down, and would hold up the deployment"

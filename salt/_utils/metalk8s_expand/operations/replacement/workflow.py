@@ -86,7 +86,7 @@ def plan_replacement(
 def _ensure_new_host_passes(run: RunContext, settings: Settings, plan: ReplacementPlan) -> None:
     """Run the deployment's own check of the new host before a working node leaves for it."""
     is_working = plan.observed.presence.is_deployed and not (
-        plan.request.options.force or plan.observed.is_out_of_service
+        plan.request.options.force or plan.observed.is_leaving
     )
     if plan.order is not Order.REMOVE_FIRST or not is_working:
         return
