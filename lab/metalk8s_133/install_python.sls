@@ -5,4 +5,3 @@ Install python36:
     - raw_shell: True
     - roster: kubernetes
     - tgt: {{ node }}
-    - require_in: [{salt: Set grains ssh}]

@@ -1,4 +1,4 @@
-"""Turn the imitation of MetalK8s 134.0.5 into one of 133.0.18, whose Salt 3002 has Python 3.6.
+"""Turn the imitation of MetalK8s 134.0.7 into one of 133.0.19, whose Salt 3002 has Python 3.6.
 
 The README of ``lab/metalk8s_133`` describes the result.
 """
@@ -34,10 +34,10 @@ _FEATURES = rf"^features:\n{_BODY}"
 # Regular expressions and their replacements, by file of the served tree.
 _DEPLOYMENT_PATCHES = {
     _DEPLOY_NODE: (
-        (r"MetalK8s 134\.0\.5", "MetalK8s 133.0.18"),
+        (r"MetalK8s 134\.0\.7", "MetalK8s 133.0.19"),
+        (rf"^Set grains ssh:\n{_BODY}", r"\g<0>    - require: [{metalk8s: Install python36}]\n"),
         (r"(minion\.configured\]\n    - timeout:) 300$", r"\1 200"),
-        (r"^ +- expected_salt_version: .*\n", ""),
-        (r"(highstate: True\n.*\n)    - timeout: 300\n", r"\1"),
+        (r"^ +- expected_salt_version: .*\n(.*attempts:) 5", r"\1 3"),
     ),
     "metalk8s/orchestrate/register_etcd.sls": (
         (r"module\.run:", "metalk8s.module_run:"),

@@ -1,4 +1,4 @@
-{#- The interface of MetalK8s 134.0.5: pillar orchestrate.{node_name, skip_draining, drain_timeout}. -#}
+{#- The interface of MetalK8s 134.0.7: pillar orchestrate.{node_name, skip_draining, drain_timeout}. -#}
 {%- set node = pillar.orchestrate.node_name %}
 {%- set about = pillar.metalk8s.nodes[node] %}
 {%- set roles = about.roles | reject("in", about.get("skip_roles", [])) | list %}
@@ -11,7 +11,7 @@ Check pillar before {{ phase }}:
     - name: metalk8s.check_pillar_keys
     - tgt: {{ node }}
     - kwarg: {keys: [metalk8s.endpoints.salt-master], raise_error: False}
-    - retry: {attempts: 5, interval: 3}
+    - retry: {attempts: 5}
     - require: {{ ([{"salt": "Refresh the node grains"}] + requisites) | json }}
 {%- endmacro %}
 Mark node {{ node }} as being deployed in {{ about.version }}:
@@ -64,7 +64,7 @@ Accept key:
   salt.runner:
     - name: metalk8s_saltutil.accept_minion
     - minion: {{ node }}
-    - retry: {attempts: 5, interval: 3}
+    - retry: {attempts: 5}
     - require: [{salt: Deploy salt-minion on a new node}]
 
 Wait minion available ssh:
@@ -153,13 +153,6 @@ Wait minion available:
     - retry: {attempts: 5, interval: 30}
     - require: [{test: Wait minion available}]
     - require_in: [{http: Wait for API server to be available before highstate}]
-
-{#- The lab's CA has signing policies for each node, in the pillar of its minion. MetalK8s has the same for all nodes. #}
-Let the CA of the lab know the node:
-  salt.function:
-    - name: saltutil.refresh_pillar
-    - tgt: {{ pillar.metalk8s.ca.minion }}
-    - kwarg: {wait: True, timeout: 60}
 {% if "etcd" in roles %}
 {{ check_pillar("etcd deployment", [{"salt": "Wait minion available"}]) }}
 
