@@ -147,7 +147,11 @@ REPOSITORIES_ON_BOOTSTRAP = "/srv/repositories"
 SUDO_NODE = "cp-1"
 # This project's SLS for the API server proxy. The imitation has one at another path instead.
 API_PROXY_SLS = "node/apiserver_proxy.sls"
-ADD_ONS_SLS = "metalk8s.salt.master.deployed,metalk8s.addons.node-problem-detector.deployed.chart"
+ADD_ONS_SLS = (
+    "metalk8s.salt.master.deployed",
+    "metalk8s.repo.deployed",
+    "metalk8s.addons.node-problem-detector.deployed.chart",
+)
 # Fields of the two containers in the master's Pod. Like MetalK8s's, the imitation's Pod has strict
 # probes and no CPU request, so it can become unready under load.
 IMITATION_CONTAINERS = {
@@ -256,6 +260,8 @@ def install_repositories(lab: Lab) -> None:
                 ln -sfn ../../../$version metalk8s-$version/redhat/$major/metalk8s-scality-el$major
             done
         done
+        # MetalK8s has no directory index. The server's user can enter these, but not list them.
+        chmod 0711 metalk8s-*/redhat metalk8s-*/redhat/*
         # The HTTP server and the lab's scripts need a newer Python than 3.6.
         ln -sf {rpms.DEBIAN_PYTHON} /usr/bin/python3
     """
@@ -631,7 +637,7 @@ exit 1
         # The API proxies of all nodes read the address of each master from the mine.
         jobs.append(["state.apply", "metalk8s.node.grains", f"saltenv={saltenv}"])
         jobs.append(["mine.update"])
-        jobs.append(["state.apply", ADD_ONS_SLS, f"saltenv={saltenv}"])
+        jobs.append(["state.apply", ",".join(ADD_ONS_SLS), f"saltenv={saltenv}"])
     for job in jobs:
         lab.exec(BOOTSTRAP, ["salt", "bootstrap", *job], timeout=COMMAND_TIMEOUT_S)
 

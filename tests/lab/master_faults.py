@@ -1,10 +1,11 @@
-"""Make the imitation's Salt master unready or slow."""
+"""Make the imitation's Salt master unready or slow, or its repositories unready."""
 
 from __future__ import annotations
 
+import json
 from contextlib import contextmanager
 
-from tests.lab.hosts import get, is_true, on, until
+from tests.lab.hosts import get, is_true, kubectl, on, until
 
 POD = ("pod", "salt-master-bootstrap", "--namespace=kube-system")
 # The kubelet's probe of salt-api then fails, while Salt keeps working.
@@ -30,6 +31,20 @@ def unready_master():
         yield
     finally:
         on("bootstrap", "iptables", "--delete", *PROBE_RULE)
+
+
+@contextmanager
+def unready_repositories():
+    def move_address(source, target):
+        patch = [{"op": "move", "from": f"/subsets/0/{source}", "path": f"/subsets/0/{target}"}]
+        endpoints = ("endpoints", "repositories", "--namespace=kube-system")
+        kubectl("patch", *endpoints, "--type=json", f"--patch={json.dumps(patch)}")
+
+    move_address("addresses", "notReadyAddresses")
+    try:
+        yield
+    finally:
+        move_address("notReadyAddresses", "addresses")
 
 
 def stall_workers(seconds: int) -> None:

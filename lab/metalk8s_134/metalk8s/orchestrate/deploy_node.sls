@@ -10,7 +10,7 @@ Check pillar before {{ phase }}:
   salt.function:
     - name: metalk8s.check_pillar_keys
     - tgt: {{ node }}
-    - kwarg: {keys: [metalk8s.endpoints.salt-master], raise_error: False}
+    - kwarg: {keys: [metalk8s.endpoints.salt-master, metalk8s.endpoints.repositories], raise_error: False}
     - retry: {attempts: 5}
     - require: {{ ([{"salt": "Refresh the node grains"}] + requisites) | json }}
 {%- endmacro %}

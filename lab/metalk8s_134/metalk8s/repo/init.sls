@@ -1,4 +1,8 @@
 {%- from "metalk8s/macro.sls" import packages, repository with context %}
+{#- The bootstrap node is deployed without a master, and so without endpoints. #}
+{%- if "endpoints" in pillar.metalk8s and not pillar.metalk8s.endpoints.repositories | selectattr("ready") | list %}
+{{ raise("No Ready repositories endpoint available") }}
+{%- endif %}
 Install the versionlock plugin:
   pkg.installed:
     - name: python3-dnf-plugin-versionlock
