@@ -52,6 +52,11 @@ _DEPLOYMENT_PATCHES = {
 }
 _ROLE_PATCHES = {
     "metalk8s/node/grains.sls": ((r"\A", "include: [metalk8s.node.rocky-linux-grains]\n"),),
+    "metalk8s/roles/etcd/files/manifest.yaml.j2": (
+        (r"^ +readinessProbe:\n(?: {8}.*\n)+", ""),
+        (r"/readyz", '"/health?serializable=false"'),
+        (r"/livez", '"/health?exclude=NOSPACE&serializable=true"'),
+    ),
     "metalk8s/roles/node/init.sls": ((r"^  - metalk8s\.image-cache\n", ""),),
     "metalk8s/roles/node/files/minion.j2": ((_FEATURES, _NEW_MODULE_RUN),),
 }
@@ -64,6 +69,10 @@ _TEMPLATE_PATCHES = {
             "  - lab_node: /etc/salt/master-kubeconfig.conf\n",
         ),
         (_FEATURES, ""),
+        (
+            r"^roster: .*\n",
+            r"\g<0>roster_defaults: {minion_opts: {use_superseded: [module.run]}}\n",
+        ),
         (r"^minimum_auth_version: .*\n", ""),
     ),
     "minion": ((_FEATURES, ""),),

@@ -212,6 +212,8 @@ def test_prepared_master_is_invisible_to_metalk8s(imitation) -> None:
     report = prepare_and_check(*PREPARED)
 
     assert_steps_are_reported(report, PREPARATION_STEPS)
+    # The Pod of node-problem-detector has this image, and a canary waits for that Pod.
+    assert "busybox" in on("worker-1", "ctr", "--namespace=k8s.io", "images", "list").stdout
     assert passes_upgrade_check(imitation)
     mine = on("bootstrap", "salt-run", "--out=json", "mine.get", "*", "control_plane_ip").stdout
     assert json.loads(mine) == {"bootstrap": "10.200.0.10"}
@@ -393,7 +395,7 @@ def test_failed_metalk8s_host_check_reports_its_reason() -> None:
     code, report, _ = runner("expand", "nodes=cp-2")
     assert code == 8
     [problem] = report["nodes"][0]["error"]["problems"]
-    assert "the service postfix must be disabled" in problem
+    assert "Service postfix conflicts" in problem
     assert "Warning" not in problem
 
 

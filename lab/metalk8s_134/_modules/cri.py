@@ -4,6 +4,8 @@ import subprocess
 
 CTR_IMAGES = ["ctr", "--namespace", "k8s.io", "images"]
 TIMEOUT_S = 600
+# The artifacts of MetalK8s's images that the lab does not build.
+STAND_INS = {"node-problem-detector": "busybox"}
 
 
 def available(name):
@@ -28,4 +30,5 @@ def pull_image(image):
 
 
 def _find_artifact(image):
-    return image.rpartition("/")[2].partition(":")[0]
+    name = image.rpartition("/")[2].partition(":")[0]
+    return STAND_INS.get(name, name)

@@ -1,4 +1,4 @@
-"""Check a host before it is deployed."""
+"""Check a host before it is deployed. The errors have the key words of the original's."""
 
 import salt.utils.yaml
 from salt.exceptions import CheckError
@@ -14,18 +14,18 @@ def node(conflicting_services=None, service_cidr=None, raises=True, saltenv="bas
         defaults = __salt__["cp.get_file_str"]("salt://metalk8s/defaults.yaml", saltenv)
         conflicting_services = salt.utils.yaml.safe_load(defaults)["conflicting_services"]
     problems = [
-        f"the service {service} must be disabled"
+        f"Service {service} conflicts with MetalK8s"
         for service in [*conflicting_services, UNLISTED_SERVICE]
         if __salt__["service.status"](service)
     ]
     problems += [
-        f"{process} listens on the kubelet's port"
-        for process in __salt__["metalk8s_network.list_listeners"](KUBELET_PORT)
+        f"only the kubelet should be listening on port {KUBELET_PORT}, not {process} (PID: {pid})"
+        for pid, process in __salt__["metalk8s_network.list_listeners"](KUBELET_PORT)
         if process != "kubelet"
     ]
     routes = __salt__["cmd.run_stdout"]("ip -4 route show default")
     if service_cidr and not routes and not __salt__["cmd.run_stdout"]("ip -4 route show"):
-        problems.append(f"no route leads to {service_cidr}")
+        problems.append(f"Invalid networks:service CIDR: no route leads to {service_cidr}")
     if not problems:
         return True
     message = f"Node {__grains__['id']}: " + "\n".join(problems)

@@ -21,9 +21,9 @@ def get_ip_from_cidrs(cidrs, current_ip=None):
 
 
 def list_listeners(port):
-    """Return the names of the processes that listen on a TCP port."""
+    """Return the ID and the name of each process that listens on a TCP port."""
     return [
-        psutil.Process(connection.pid).name()
+        (connection.pid, psutil.Process(connection.pid).name())
         for connection in psutil.net_connections("tcp")
         if connection.status == psutil.CONN_LISTEN and connection.laddr.port == port
     ]

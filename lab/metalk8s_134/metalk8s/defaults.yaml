@@ -39,7 +39,7 @@ networks:
       127.0.0.1:2381: {expected: etcd, description: metrics of etcd}
       control_plane_ip:2381: {expected: etcd, description: metrics of etcd}
     node:
-      127.0.0.1:9099: {expected: calico, description: health of Calico}
+      127.0.0.1:9099: {expected: calico-node, description: health of Calico}
       control_plane_ip:9100: {expected: node_exporter, description: metrics of the host}
       127.0.0.1:10248: {expected: kubelet, description: health of the kubelet}
       control_plane_ip:10249: {expected: kube-proxy, description: metrics of kube-proxy}

@@ -1,6 +1,7 @@
 """Test the tree and the configuration of the lab's imitation of MetalK8s 133."""
 
 import ast
+import re
 import shutil
 import tarfile
 from pathlib import Path
@@ -33,6 +34,15 @@ def test_deployment_installs_python_first(tree):
     text = (tree / "metalk8s/orchestrate/deploy_node.sls").read_text()
 
     assert text.index("Install python36:") < text.index("Set grains ssh:")
+
+
+def test_etcd_has_only_the_probes_of_133(tree):
+    text = (tree / "metalk8s/roles/etcd/files/manifest.yaml.j2").read_text()
+
+    assert re.findall(r'(\w+)Probe:\n.*path: "?(/\w+)', text) == [
+        ("startup", "/health"),
+        ("liveness", "/health"),
+    ]
 
 
 def test_plugins_are_python_3_6(tree):

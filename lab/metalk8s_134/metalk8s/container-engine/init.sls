@@ -33,6 +33,12 @@ Configure the container runtime:
         systemd_cgroup: {{ cluster.cgroup_driver == "systemd" }}
         restrict_oom_score_adj: {{ cluster.restrict_oom_score_adj }}
 
+Configure the registry:
+  file.managed:
+    - name: /etc/containerd/certs.d/metalk8s-registry-from-config.invalid/hosts.toml
+    - contents: "# stand-in for the registry's address"
+    - makedirs: True
+
 Install the container runtime's unit:
   file.managed:
     - name: /etc/systemd/system/containerd.service
