@@ -95,6 +95,8 @@ def write_library(salt: Path, target: Path) -> None:
 def overlay(tree: Path, library: Path) -> None:
     """Modify ``tree``, the imitation of 134. ``library`` is the result of ``write_library``."""
     shutil.rmtree(tree / "metalk8s/image-cache")
+    shutil.rmtree(tree / "metalk8s/orchestrate/upgrade")
+    (tree / "metalk8s/node/cleanup-rocky-grains.sls").unlink()
     shutil.copytree(SOURCES / "salt", tree, dirs_exist_ok=True)
     patch_deployment(tree)
     patch_files(tree, _ROLE_PATCHES)

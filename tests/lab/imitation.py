@@ -191,6 +191,20 @@ def passes_upgrade_check(imitation) -> bool:
     return on("bootstrap", "salt-run", *command, check=False).stdout.strip() == "True"
 
 
+def run_upgrade_jobs() -> None:
+    """Send every accepted minion the jobs that ``upgrade.sh`` of 134 sends to the new master.
+
+    Like that script, fail if a minion is silent. The last job deletes the grains without which Salt
+    3002 has no package module on Rocky Linux.
+    """
+    ping = ("salt", "*", "test.ping")
+    until("all minions to respond", lambda: not on("bootstrap", *ping, check=False).returncode)
+    for function in ("mine.flush", "mine.update"):
+        on("bootstrap", "salt", "*", function)
+    orchestration = ("metalk8s.orchestrate.upgrade.post", f"saltenv={METALK8S_134.saltenv}")
+    on("bootstrap", "salt-run", "state.orchestrate", *orchestration)
+
+
 def count_dns_rollouts():
     return get("deployment", "coredns", "--namespace=kube-system")["metadata"]["generation"]
 
