@@ -205,6 +205,12 @@ def run_upgrade_jobs() -> None:
     on("bootstrap", "salt-run", "state.orchestrate", *orchestration)
 
 
+def renew_kubeconfig(master: str) -> None:
+    """Write ``super-admin.conf`` and renew it, which leaves both its keys in the minion's log."""
+    for _ in range(2):
+        on("bootstrap", "salt", master, "state.sls", "metalk8s.kubernetes.apiserver.kubeconfig")
+
+
 def count_dns_rollouts():
     return get("deployment", "coredns", "--namespace=kube-system")["metadata"]["generation"]
 

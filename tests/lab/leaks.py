@@ -13,10 +13,11 @@ from typing import Any
 
 from tests.lab.hosts import on
 
-# Files that hold secrets only.
+# The files in which secrets belong.
 SECRET = r"""
 for f in $(find /etc/kubernetes/pki /etc/salt/pki -name '*.key' -o -name '*.pem') \
-    /etc/kubernetes/encryption.conf /etc/metalk8s/pki/salt-bootstrap; do test -f "$f" && echo "$f"; done; true
+    /etc/kubernetes/encryption.conf /etc/kubernetes/super-admin.conf \
+    /etc/metalk8s/pki/salt-bootstrap; do test -f "$f" && echo "$f"; done; true
 """
 PROGRAM = "/run/leaks.py"
 # The search covers these places, all processes and the journal. It reads compressed files too.
@@ -115,6 +116,9 @@ def pieces(text: str) -> list[str]:
     configuration, they are its keys.
     """
     stripped = [line.strip() for line in text.splitlines()]
+    if "client-key-data: !!binary" in text:
+        # MetalK8s's kubeconfigs end with their RSA key, which is encoded twice more.
+        return stripped[len(stripped) // 2 : -2]
     if "PRIVATE KEY" not in text:
         return [line.split()[1] for line in stripped if line.startswith("secret:")]
     body = [line for line in stripped if line and not line.startswith("-----")]
@@ -124,6 +128,18 @@ def pieces(text: str) -> list[str]:
     # An RSA key starts with its modulus, in the first quarter. An elliptic curve key starts with
     # its secret, before its point.
     return body[int(len(body) * 0.4) : -1] if len(body) > 10 else body[:2]
+
+
+def search_disk(host: str, wanted: dict[str, list[str]], paths: Sequence[str] = ()) -> list[str]:
+    """Return the uncompressed files that hold one of these secrets, by default on the whole disk."""
+    if not paths:
+        top_level = on(host, "find", "/", "-mindepth", "1", "-maxdepth", "1", "!", "-type", "l")
+        paths = sorted({*top_level.stdout.split()} - {"/dev", "/proc", "/run", "/sys"})
+    grep = ("grep", "--recursive", "--files-with-matches", "--fixed-strings", "--file=-", *paths)
+    patterns = "".join(f"{piece}\n" for lines in wanted.values() for piece in lines)
+    process = on(host, "env", "LC_ALL=C", *grep, stdin=patterns, check=False)
+    assert process.returncode in (0, 1), process.stderr
+    return process.stdout.splitlines()
 
 
 def search(hosts: Sequence[str], wanted: dict[str, list[str]]) -> Found:

@@ -18,7 +18,7 @@ from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from metalk8s_expand.platform.kubernetes.objects import parse_timestamp
 from metalk8s_expand.platform.salt.running_jobs import MIN_AGE_S
 from tests.advice import extract_command
-from tests.lab import disruption, faults, master_faults
+from tests.lab import disruption, faults, leaks, master_faults
 from tests.lab.clusters import runs_on
 from tests.lab.hosts import (
     PILLAR,
@@ -50,6 +50,7 @@ from tests.lab.imitation import (
     members,
     passes_upgrade_check,
     read_ingress_addresses,
+    renew_kubeconfig,
     signal_orchestrations,
 )
 from tests.lab.preparation import prepare_and_check
@@ -429,7 +430,10 @@ def test_deployment_started_from_the_ui_is_reported_and_then_finished(imitation)
 
 @changes(expanded, into=master_removed)
 def test_control_plane_node_is_removed() -> None:
-    """Remove a member that MetalK8s's deployment added."""
+    """Remove a member that MetalK8s's deployment added, and leave no private key on its disk."""
+    renew_kubeconfig("cp-1")
+    secrets = leaks.secrets(["bootstrap", "cp-1"])
+    assert "/var/log/salt/minion" in leaks.search_disk("cp-1", secrets, ["/var/log"])
     assert on("cp-1", "ls", BACKUPS).stdout
     assert read_ingress_addresses() == ["10.200.0.10", "10.200.0.11"]
     with disruption.observe(["bootstrap", "worker-1"]) as observed:
@@ -440,6 +444,8 @@ def test_control_plane_node_is_removed() -> None:
     assert list_proxied_servers("bootstrap") == list_proxied_servers("worker-1") == ["10.200.0.10"]
     assert get("nodes", f"--selector={STALE_PROXY_LABEL}")["items"] == []
     assert_host_is_reset("cp-1")
+    assert leaks.search_disk("cp-1", secrets) == []
+    assert leaks.search(["cp-1"], secrets).leaks == []
     disruption.assert_unnoticed(observed)
     assert read_ingress_addresses() == ["10.200.0.10"]
     assert_stays_out("cp-1")

@@ -8,6 +8,7 @@ from __future__ import annotations
 import base64
 
 import pytest
+import yaml
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import (
@@ -48,6 +49,20 @@ def test_key_pieces_come_from_the_private_key_only(
         for text in public_encodings
         if piece.encode() in text.replace(b"\n", b"")
     ]
+
+
+def test_kubeconfigs_with_different_keys_share_no_piece() -> None:
+    def build_kubeconfig() -> str:
+        key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
+        pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+        return yaml.safe_dump({"users": [{"user": {"client-key-data": base64.b64encode(pem)}}]})
+
+    kubeconfig, other = build_kubeconfig(), build_kubeconfig()
+
+    pieces = leaks.pieces(kubeconfig)
+
+    assert pieces
+    assert all(piece in kubeconfig and piece not in other for piece in pieces)
 
 
 def test_secret_of_encryption_configuration_is_a_piece() -> None:
