@@ -335,6 +335,9 @@ MEANINGS = {
     ),
     "minion-key-rejected": "The master has rejected or denied the minion's key.",
     "minion-key-unreadable": "The minion's public key could not be read over SSH.",
+    "minion-not-stopped": (
+        "The master no longer trusts the minion of a prepared host, but could not stop it."
+    ),
     "minion-restart-failed": "The minion could not be restarted over SSH.",
     "minion-unreachable": "The node's minion does not run jobs.",
     "minion-unresponsive": "The node's minion does not respond.",
@@ -511,6 +514,10 @@ MEANINGS = {
     "preparation-unsupported": (
         "The host cannot be prepared because `adjust_deployment` is false, or the saltenv's states"
         " are not recognized."
+    ),
+    "prepared-host-trusted": (
+        "The master accepts the minion of a prepared host, because a run was interrupted or 0.7.0"
+        " or earlier has prepared it."
     ),
     "prepared-master-registered": (
         "`register` refuses a prepared master, which would get an API server's secrets before it is"

@@ -370,7 +370,8 @@ def prepare(
     """
     Check new hosts and install their minion, packages and images, so that a later ``expand`` is
     short. The cluster does not change: a prepared host has no Node, no etcd member, no running
-    kubelet and none of the cluster's secrets. ``remove_node`` undoes it.
+    kubelet and none of the cluster's secrets. Its minion is stopped, and the master does not trust
+    it until ``expand``. ``remove_node`` undoes it.
 
     Returns the report. Its ``prepared`` lists the selected hosts that are now prepared. Nodes that
     are already deployed are left alone.

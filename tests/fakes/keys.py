@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from metalk8s_expand.cluster.hosts.minion_key import ACCEPTED, PENDING
 from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.salt.keys import ACCEPTED, HELD, PENDING
 from tests.fakes.clock import FakeClock
 
 
@@ -24,9 +24,22 @@ class FakeKeys:
     def is_accepted(self, minion: str) -> bool:
         return (self.public_key(minion) or [None])[0] == ACCEPTED
 
+    def is_verified(self, minion: str) -> bool:
+        return (self.public_key(minion) or [None])[0] in (ACCEPTED, HELD)
+
+    def hold(self, minions: Iterable[str]) -> None:
+        for minion in minions:
+            self.move(minion, HELD)
+
+    def drop_held(self, minion: str) -> None:
+        if self.known.get(minion, [None])[0] == HELD:
+            del self.known[minion]
+
     def read_unaccepted(self, minion: str) -> list[str]:
         directory, key = self.public_key(minion) or (ACCEPTED, "")
-        return list(filter(None, [directory != ACCEPTED and key, self.denied.get(minion)]))
+        return list(
+            filter(None, [directory not in (ACCEPTED, HELD) and key, self.denied.get(minion)])
+        )
 
     def list_denied(self) -> set[str]:
         return set(self.denied)
@@ -42,7 +55,7 @@ class FakeKeys:
 
     def accept(self, minion: str) -> bool:
         directory, key = self.known[minion]
-        assert directory == PENDING
+        assert directory in (PENDING, HELD)
         self.accepted.append(minion)
         self.known[minion] = (ACCEPTED, key)
         return True

@@ -12,4 +12,4 @@ def record_preparation(context, pillar, name, key="key"):
     prepared_hosts.mark_started(context, node)
     if key:
         context.keys().add(name, key)
-        prepared_hosts.mark_finished(context, node)
+        prepared_hosts.mark_finished(context, node, None)

@@ -33,17 +33,20 @@ def replace_dead_host(operator, name):
     return old
 
 
-@pytest.mark.parametrize("is_original_silent", [False, True])
-def test_copy_is_named_before_any_change(operator, cluster, prepared, is_original_silent):
+@pytest.mark.parametrize("is_trusted", [False, True])
+def test_copy_is_named_before_any_change(operator, cluster, prepared, is_trusted):
     cluster.clone(prepared)
-    if is_original_silent:
-        cluster.stop("cp-4", MINION)
 
-    for command, exit_code in (("expand", 3), ("expand cp-4", 3), ("register cp-4", 5)):
+    for command in ("expand", "expand cp-4", "replace_node cp-1 new=cp-4"):
+        if is_trusted:
+            cluster.keys.accept("cp-4")
+        if command.startswith("replace_node"):
+            del cluster.pillar["nodes"]["cp-1"]
         outcome = operator.run(command)
-        assert (outcome.exit_code, outcome.events) == (exit_code, [])
+        assert (outcome.exit_code, outcome.events) == (3, [])
         text = json.dumps(outcome.result)
         assert all(word in text for word in ("duplicate-host", COPY_ADDRESS, prepared.address))
+        cluster.keys.hold(["cp-4"])
 
 
 def test_copy_that_starts_while_its_host_waits_gets_nothing(operator, cluster, prepared):
@@ -64,6 +67,7 @@ def test_prepared_host_is_not_registered_until_its_minion_responds(operator, clu
 
 
 def test_two_responses_from_one_host_are_not_a_copy(cluster, prepared):
+    cluster.keys.accept("cp-4")
     addresses = ["198.51.100.1", prepared.address]
     returns = {"cp-4": [addresses, ["169.254.1.1", *reversed(addresses)]]}
     with mock.patch.object(cluster.minions, "collect_all_returns", return_value=returns):
@@ -72,6 +76,7 @@ def test_two_responses_from_one_host_are_not_a_copy(cluster, prepared):
 
 @pytest.mark.parametrize(("search_s", "searches"), [(0, 1), (6, 2)])
 def test_only_the_minions_to_deploy_are_queried(cluster, prepared, search_s, searches):
+    cluster.keys.accept("cp-4")
     collect = cluster.minions.collect_all_returns
 
     def collect_slowly(*arguments):
@@ -84,6 +89,13 @@ def test_only_the_minions_to_deploy_are_queried(cluster, prepared, search_s, sea
     targets = [names for names, function, _ in cluster.minions.asked if "ip_addrs" in function]
     # The steps only share the preflight's search if that has just begun.
     assert targets == [["cp-4"]] * searches
+
+
+def test_waiting_host_whose_key_nobody_has_sent_needs_no_search(cluster, prepared):
+    cluster.minions.asked.clear()
+
+    assert cluster.expand("cp-4")["ok"]
+    assert "network.ip_addrs" not in cluster.minions.functions
 
 
 def test_health_names_the_copy_of_a_node(cluster):

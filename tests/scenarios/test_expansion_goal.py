@@ -80,16 +80,6 @@ def test_requested_node_that_is_lost_meanwhile_fails_the_run(cluster, name, acci
     assert list_codes(report) == {name: code}
 
 
-def test_prepared_host_that_is_lost_meanwhile_fails_the_run(cluster):
-    cluster.declare("w-2", "w-3")
-    cluster.when(lambda: len(cluster.preparations) == 2, lambda: power_off(cluster, "w-2"))
-
-    report = cluster.prepare(max_parallel=1)
-
-    assert report["retcode"] != 0
-    assert (list_codes(report), report["prepared"]) == ({"w-2": "node-unhealthy"}, ["w-3"])
-
-
 def test_plan_and_report_say_that_an_operators_cordon_stays(cluster):
     cluster.cordon("w-1")
     cluster.pillar["nodes"]["w-1"].pop("profile")

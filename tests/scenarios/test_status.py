@@ -349,7 +349,7 @@ class TestPreparedHosts:
             del cluster.pillar["nodes"][name]
 
         commands = [line for each in warnings for line in each["commands"] if "w-3" in line]
-        assert commands == [f"{PREFIX}remove_node w-3 force=True"]
+        assert not commands
         assert cluster.call("health")["healthy"]
 
 

@@ -8,6 +8,7 @@ from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.cordon import has_failed_pod_test, is_cordoned, is_cordoned_by_us
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from metalk8s_expand.deployments.metalk8s import releases
+from tests.simulation.jobs import Preparation
 from tests.simulation.machines import API_SERVER, ETCD, KUBELET
 from tests.simulation.storage import is_out_of_service
 
@@ -83,6 +84,18 @@ def check_prepared(cluster, spec):
     is_node = spec.name in cluster.kube.nodes_by_name
     if not is_node and cluster.machines[spec.address].name != spec.name:
         yield f"{spec.name} is not prepared"
+
+
+def list_trusted_prepared_hosts(cluster):
+    """Return the accepted minions whose last job was a successful preparation of a blank host."""
+    jobs = {job.node: job for job in cluster.master.jobs.values()}
+    return {
+        name
+        for name, job in jobs.items()
+        if isinstance(job, Preparation) and job.has_succeeded and cluster.keys.is_accepted(name)
+        if job.address in cluster.machines
+        and KUBELET not in cluster.machines[job.address].installed
+    }
 
 
 def check_removed(cluster, name):

@@ -400,6 +400,17 @@ def refuses_force_for_running_hosts(cluster, outcome, running):
         yield from (f"{name} is running" for name in outcome.names if name in running)
 
 
+def lets_prepared_hosts_wait(cluster, outcome, trusted):
+    """``trusted`` has those that an interrupted run had left trusted before the command."""
+    if outcome.result is None or _has_fault(outcome, world.LOCK_LOST):
+        return
+    excused = set(trusted)
+    if outcome.function == "prepare" and outcome.is_run and outcome.exit_code == 0:
+        excused.difference_update(outcome.report["prepared"])
+    for name in goals.list_trusted_prepared_hosts(cluster) - excused:
+        yield f"the master trusts {name}"
+
+
 def keeps_the_ssh_access_of_metalk8s(cluster, outcome, accessible):
     """``accessible`` is the result of ``Ssh.list_accessible`` before the command."""
     for name in accessible - cluster.ssh.list_accessible():
@@ -419,8 +430,12 @@ def follows_its_plan(cluster, outcome, preview):
     """``preview`` is the dry run of the same command on the same state."""
     if _has_fault(outcome, *world.CHANGES) and "plan" not in outcome.keywords:
         return
-    # Only a run installs what MetalK8s's own check of a host needs.
-    is_predictable = not (outcome.fault or any(each.conflict for each in cluster.machines.values()))
+    # Only a run has the minion that MetalK8s's own check needs, or lets a waiting host's copy in.
+    needs_minion = any(
+        each.conflict or (each.copied_key and not cluster.keys.is_accepted(each.name))
+        for each in cluster.machines.values()
+    )
+    is_predictable = not (outcome.fault or needs_minion)
     starts = not preview.exit_code or preview.is_partly_refused
     is_failure_lost = preview.exit_code and not outcome.exit_code
     if is_predictable and (bool(outcome.report) != starts or is_failure_lost):

@@ -83,6 +83,7 @@ class Job:
         self.drains = not options.get("skip_draining")
         self.started = self._stage_started = cluster.clock.time
         self.ended = self.result = None
+        self.has_succeeded = False
         self.behavior = cluster.behaviors[self.node]
         node = cluster.kube.nodes_by_name.get(self.node)
         self.roles = roles.parse_roles(node["metadata"]["labels"]) if node else ()
@@ -121,7 +122,7 @@ class Job:
     def _end(self, state, failure):
         outcome = {"result": not failure, "__id__": state, "comment": failure}
         self.result = {"data": {"boot_master": {f"salt_|-{state}_|-x_|-state": outcome}}}
-        self.ended = self.cluster.clock.time
+        self.ended, self.has_succeeded = self.cluster.clock.time, not failure
         self.cluster.record("job ended", self.node)
 
     @property

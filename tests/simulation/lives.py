@@ -344,7 +344,9 @@ class Life(stateful.RuleBasedStateMachine):
     def run_beside_a_copy(self, choice, template, mishap):
         # No check can stop a copy that starts during a job.
         self.operator.wait_until_idle()
-        original = pick(filter(None, map(self.cluster.minions.find, self.declared)), choice)
+        waiting = [each for each in self.cluster.machines.values() if MINION in each.disabled]
+        originals = [*filter(None, map(self.cluster.minions.find, self.declared)), *waiting]
+        original = pick([each for each in originals if each.name in self.declared], choice)
         if original and self.cluster.is_idle:
             self._tell(f"{original.name} is copied for the next command")
             copy = self.cluster.clone(original)

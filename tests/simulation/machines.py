@@ -60,7 +60,11 @@ class Machine:
     installed: set[str] = field(default_factory=set)
     # The installed programs that stay down until a restart.
     stopped: set[str] = field(default_factory=set)
-    # One of them, which recovers just after a removal has found the node dead.
+    # Those of them that a restart does not start either.
+    disabled: set[str] = field(default_factory=set)
+    # Whether its minion only starts after another installation.
+    has_broken_minion: bool = False
+    # A stopped program, which recovers just after a removal has found the node dead.
     starts_when_cordoned: str = ""
     # A kubelet creates its Node only once after each start.
     has_registered: bool = False
@@ -129,12 +133,13 @@ class Machine:
     def install_minion(self, name):
         if self.name is None:
             self.history.append("installed")
-        self.name = name
+        self.name, self.has_broken_minion = name, False
         self.start(MINION)
 
     def start(self, *programs):
         self.installed.update(programs)
         self.stopped.difference_update(programs)
+        self.disabled.difference_update(programs)
 
     @property
     def boot_id(self):
@@ -145,7 +150,7 @@ class Machine:
         for path in self.manual_mounts:
             self.mounts.pop(path, None)
         self.is_on = True
-        self.stopped.clear()
+        self.stopped = set(self.disabled)
         self.has_registered = False
         self.container = None
 
@@ -153,6 +158,7 @@ class Machine:
         self.history.append("wiped")
         self.name = self.member_id = self.copied_key = None
         self.installed.clear()
+        self.disabled.clear()
         self.proxy = []
         self.facts = {}
         self.boot()

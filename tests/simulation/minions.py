@@ -20,7 +20,7 @@ from metalk8s_expand.operations.preflight import next_boot
 from metalk8s_expand.operations.reboot import baseline
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.remote import host_facts, nginx_proxy
-from metalk8s_expand.platform.salt.keys import ACCEPTED
+from metalk8s_expand.platform.salt.keys import ACCEPTED, HELD
 from metalk8s_expand.platform.salt.minions import FIRST_RETURN_TIMEOUT_S
 from metalk8s_expand.platform.sanitize import sanitize_json
 from tests.fakes.keys import FakeKeys
@@ -45,6 +45,21 @@ class Keys(FakeKeys):
             return FakeKeys.delete(self, minion)
 
         return self._cluster.send(f"salt-key -d {minion}", delete, is_change=True, is_remote=False)
+
+    def accept(self, minion):
+        accept = partial(super().accept, minion)
+        return self._cluster.send(f"salt-key -a {minion}", accept, is_change=True, is_remote=False)
+
+    def hold(self, minions):
+        hold = partial(super().hold, minions)
+        self._cluster.send("salt-key hold", hold, is_change=True, is_remote=False)
+
+    def read_unaccepted(self, minion):
+        """A minion that runs keeps asking for as long as its key is held."""
+        is_held = self.known.get(minion, [None])[0] == HELD
+        machines = self._cluster.machines.values() if is_held else ()
+        asking = [each.minion_key for each in machines if each.name == minion and each.runs(MINION)]
+        return super().read_unaccepted(minion) + asking
 
     def receive(self, machine):
         """Do what the master does when a minion starts."""

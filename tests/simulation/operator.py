@@ -76,6 +76,7 @@ class Operator:
         start = len(cluster.events)
         running = cluster.workloads.list_visibly_running() if "force" in command else []
         accessible = cluster.ssh.list_accessible()
+        trusted = goals.list_trusted_prepared_hosts(cluster)
         leaving = cluster.intentions.list_leaving()
         cluster.replica_sets.evicted.clear()
         cluster.replica_sets.released.clear()
@@ -103,6 +104,7 @@ class Operator:
             self._check(invariant, outcome)
         self._check(invariants.refuses_force_for_running_hosts, outcome, running)
         self._check(invariants.keeps_the_ssh_access_of_metalk8s, outcome, accessible)
+        self._check(invariants.lets_prepared_hosts_wait, outcome, trusted)
         if undisturbed:
             self._check(invariants.ignores_a_transient_failure, outcome, undisturbed)
         if preview:

@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 
 from metalk8s_expand.cluster.hosts.minion_key import PENDING, PUBLIC_KEY_PATH, RESTART_COMMAND
+from metalk8s_expand.operations.expansion import waiting_hosts
 from metalk8s_expand.operations.preflight.checks.context import FACTS_SCHEMA
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.remote import clear_etcd, host_facts, reset_host
@@ -68,6 +69,9 @@ class Ssh:
         name, function = {
             ("true",): ("true", lambda machine: ""),
             ("cat", PUBLIC_KEY_PATH): ("cat", lambda machine: machine.minion_key),
+            waiting_hosts.IDENTIFY_COMMAND: ("cat", _identify),
+            waiting_hosts.START_COMMAND: ("start", _start_minion),
+            waiting_hosts.STOP_COMMAND: ("stop", _stop_minion),
             RESTART_COMMAND: ("restart", self._restart_minion),
         }[tuple(arguments)]
         return ProcessResult(0, self._run(target, name, function) or "", "", 0.0)
@@ -187,6 +191,20 @@ class SaltSsh:
 
     def list_thin_directories(self, user):
         return [f"/var/tmp/.{user}_simulated_salt"]
+
+
+def _identify(machine):
+    return f"{machine.machine_id}\n{machine.minion_key if machine.name else ''}"
+
+
+def _start_minion(machine):
+    if not machine.has_broken_minion:
+        machine.start(MINION)
+
+
+def _stop_minion(machine):
+    machine.stopped.add(MINION)
+    machine.disabled.add(MINION)
 
 
 def _read_pinned_keys(target):

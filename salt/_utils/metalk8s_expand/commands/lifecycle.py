@@ -7,6 +7,7 @@ lock, journal, report and exit code.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Protocol
@@ -18,6 +19,7 @@ from metalk8s_expand.cluster.workloads.recovery_rules import describe_shortage
 from metalk8s_expand.commands.boundary import convert_exception, is_called_by_operator
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.exclusive_run import RunScope, run_exclusively
+from metalk8s_expand.operations.expansion import waiting_hosts
 from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.console.text import Block, render_text
 from metalk8s_expand.platform.errors import (
@@ -207,7 +209,18 @@ def _execute(ctx: CommandContext, action: Action, settings: Settings, run: RunCo
             settings = action.read_settings(ctx)
 
     run.workloads.is_approved = bool(action.options.plan)
-    result = _add_losses(run, _collect_results(action.execute(run, settings)))
+    try:
+        result = _collect_results(action.execute(run, settings))
+    except Exception:
+        # This error matters more, and ``health`` reports a host that is still trusted.
+        with suppress(ExpandError):
+            waiting_hosts.suspend(run, settings)
+        raise
+    try:
+        result = result.with_notes(*waiting_hosts.suspend(run, settings))
+    except ExpandError as error:
+        result = result.with_notes(error.as_problem).with_failure(error)
+    result = _add_losses(run, result)
 
     cluster: ClusterChangeData = {"before": result.cluster_before, "after": None}
     if result.is_unchanged:

@@ -11,6 +11,7 @@ from metalk8s_expand.cluster import etcd_snapshot
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.snapshots import SnapshotReport
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.workloads.recovery import WorkloadWatch
 from metalk8s_expand.cluster.workloads.replica_guard import ReplicaGuard
 from metalk8s_expand.platform import tracebacks
@@ -63,6 +64,8 @@ class RunContext:
     replicas: ReplicaGuard = field(default_factory=ReplicaGuard)
     # The waits that hold up many nodes for one cause, and are reported once, by its code.
     shared_waits: dict[str, WaitNotice] = field(default_factory=dict)
+    # The hosts that the run has prepared or brought back. Unless it deploys them, they wait again.
+    trusted_hosts: dict[str, NodeSpec] = field(default_factory=dict)
 
     def ensure_step_can_start(self, step: str) -> None:
         """Like ``ensure_can_continue``, but a verification need not be alone."""

@@ -198,7 +198,7 @@ def find_returned_hosts(
     }
     running = _find_running(cluster, suspects)
     for name, hosts in suspects.items():
-        is_name_taken = keys.is_accepted(name)
+        is_name_taken = keys.is_verified(name)
         hint = _build_hint(keys, name, is_name_taken, name in denied)
         has_successor = name in declared and declared[name].address not in hosts
         if (name in joining or has_successor) and not is_name_taken:
@@ -226,7 +226,7 @@ def find_returned_hosts(
 
 def describe_returned_host(cluster: ClusterContext, name: str, address: str) -> Duplicate:
     keys = cluster.keys()
-    is_name_taken = keys.is_accepted(name)
+    is_name_taken = keys.is_verified(name)
     description = (
         f"the host at {address}, which was removed with force=True, is running again"
         " under this name"

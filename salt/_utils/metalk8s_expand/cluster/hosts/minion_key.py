@@ -16,7 +16,7 @@ from metalk8s_expand.platform.errors import (
 from metalk8s_expand.platform.messages import Command, Hint, Problem, build_command, to_problem
 from metalk8s_expand.platform.remote.reset_host import LIST_MINION_UNITS, MINION_UNIT_PREFIX
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
-from metalk8s_expand.platform.salt.keys import Keys
+from metalk8s_expand.platform.salt.keys import ACCEPTED, HELD, PENDING, Keys
 from metalk8s_expand.platform.salt.minions import PING, Minions, RepeatedJob
 from metalk8s_expand.platform.ssh.target import Target
 
@@ -35,9 +35,8 @@ RESPONSE_TIMEOUT_S = 240.0
 # A minion that has not sent its key to the master within this time is restarted.
 KEY_ARRIVAL_TIMEOUT_S = 20.0
 PUBLIC_KEY_PATH = "/etc/salt/pki/minion/minion.pub"
-# The directories in which the master stores accepted and pending keys.
-ACCEPTED = "minions"
-PENDING = "minions_pre"
+# The keys that may be accepted, once they match the one on the host.
+ACCEPTABLE = (PENDING, HELD)
 LOG_LOCATION = Hint(
     "/var/log/salt/minion and ",
     Command("journalctl --unit salt-minion"),
@@ -112,7 +111,7 @@ def accept(
     )
     fingerprint = retry_until(key_creation, lambda: read_fingerprint(ssh, target), clock)
     directory = _verify_stored_key(keys, name, fingerprint)
-    if directory == PENDING:
+    if directory in ACCEPTABLE:
         # Accept the key first, or the restarted minion would have to retry its authentication.
         keys.accept(name)
     _wait_for_minion_units(ssh, target, timeout, clock)
@@ -137,7 +136,7 @@ def preaccept(keys: Keys, name: str, public_key: str) -> bool:
     directory = _verify_stored_key(keys, name, compute_fingerprint(public_key))
     if directory == ACCEPTED:
         return False
-    if directory != PENDING:
+    if directory not in ACCEPTABLE:
         raise ConflictError(
             f"the minion's key is in {directory} and not accepted",
             code="minion-key-rejected",
@@ -263,7 +262,7 @@ def _accept_and_ping(keys: Keys, ping: RepeatedJob, name: str, fingerprint: str)
     """Accept the key if it is pending, then ping the minion. Return None once it responds."""
     directory = _verify_stored_key(keys, name, fingerprint)
     is_accepted = directory == ACCEPTED
-    if directory == PENDING:
+    if directory in ACCEPTABLE:
         log.debug("minion %s: accepting its pending key", name)
         is_accepted = keys.accept(name)
     if not is_accepted:
@@ -282,6 +281,9 @@ def _verify_stored_key(keys: Keys, name: str, host_fingerprint: str) -> str:
     stored_fingerprint = compute_fingerprint(public_key)
     if not public_key or stored_fingerprint == host_fingerprint:
         return directory
+    deletion = Command(f"salt-key --delete {name}")
+    if directory == HELD:
+        deletion = build_command("remove_node", name, force=True)
     raise ConflictError(
         f"the key in {directory} has the fingerprint {stored_fingerprint}, but the host shows"
         f" {host_fingerprint} over SSH",
@@ -289,7 +291,7 @@ def _verify_stored_key(keys: Keys, name: str, host_fingerprint: str) -> str:
         node=name,
         hint=Hint(
             "if the host was reinstalled, delete the old key on the master: ",
-            Command(f"salt-key --delete {name}"),
+            deletion,
             "; then run the same command again; otherwise find out which other machine"
             " uses this minion ID",
         ),

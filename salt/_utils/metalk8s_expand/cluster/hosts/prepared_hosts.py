@@ -7,7 +7,7 @@ starts. A host whose record is lost is deployed like one whose first deployment 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -59,17 +59,23 @@ def read(
 def mark_started(cluster: ClusterContext, node: NodeSpec) -> None:
     """Record that a host is about to be changed, and how a removal can reach it."""
     undeclared_nodes.save_manifest(cluster.opts, node)
-    _write(cluster, node, key=None)
+    _write(cluster, node, key=None, machine_id=None)
 
 
-def mark_finished(cluster: ClusterContext, node: NodeSpec) -> None:
-    """Record that a host is prepared, for as long as the master accepts its current key."""
-    _write(cluster, node, _read_fingerprints(cluster, [node.name]).get(node.name))
+def mark_finished(cluster: ClusterContext, node: NodeSpec, machine_id: str | None) -> None:
+    """Record that a host is prepared, for as long as the master has its current key."""
+    _write(cluster, node, _read_fingerprints(cluster, [node.name]).get(node.name), machine_id)
+
+
+def hold_keys(cluster: ClusterContext, names: Sequence[str]) -> None:
+    with _explain_failure(cluster, names[0]):
+        cluster.keys().hold(names)
 
 
 def forget(cluster: ClusterContext, name: str, keeps_contact: bool = False) -> None:
     """Delete the record of a host, if it has one, and the SSH settings that were saved with it."""
     with _explain_failure(cluster, name), suppress(FileNotFoundError):
+        cluster.keys().drop_held(name)
         cache.locate_record(cluster.opts, KIND, name).unlink()
         if not keeps_contact:
             undeclared_nodes.delete_manifest(cluster.opts, name)
@@ -88,24 +94,36 @@ def forget_deployed(cluster: ClusterContext) -> None:
 
 
 def _read_fingerprints(cluster: ClusterContext, names: Iterable[str]) -> dict[str, str]:
-    """Return the fingerprints of these minions' accepted keys."""
-    accepted = cluster.minions().accepted(names)
-    keys = cluster.keys().public_keys(accepted)
-    return {name: compute_fingerprint(keys.get(name, "")) for name in accepted}
+    """Return the fingerprints of these minions' verified keys."""
+    keys = cluster.keys().public_keys(filter(cluster.keys().is_verified, names))
+    return {name: compute_fingerprint(key) for name, key in keys.items()}
 
 
-def _parse(record: Mapping[str, Any], accepted_key: str | None) -> Preparation:
+def _parse(record: Mapping[str, Any], verified_key: str | None) -> Preparation:
     """Return the preparation in a record. A damaged record stands for an unfinished one."""
     try:
-        is_complete = accepted_key is not None and record["key"] == accepted_key
-        node_roles = tuple(map(str, record["roles"]))
-        return Preparation(str(record["version"]), node_roles, str(record["address"]), is_complete)
+        return Preparation(
+            str(record["version"]),
+            tuple(map(str, record["roles"])),
+            str(record["address"]),
+            is_complete=verified_key is not None and record["key"] == verified_key,
+            key=str(record["key"] or ""),
+            machine_id=str(record.get("machine_id") or ""),
+        )
     except (KeyError, TypeError):
         return Preparation("", (), "", is_complete=False)
 
 
-def _write(cluster: ClusterContext, node: NodeSpec, key: str | None) -> None:
-    record = {"version": node.version, "roles": node.roles, "address": node.address, "key": key}
+def _write(
+    cluster: ClusterContext, node: NodeSpec, key: str | None, machine_id: str | None
+) -> None:
+    record = {
+        "version": node.version,
+        "roles": node.roles,
+        "address": node.address,
+        "key": key,
+        "machine_id": machine_id,
+    }
     with _explain_failure(cluster, node.name):
         cache.save_record(cluster.opts, KIND, node.name, record)
 

@@ -77,8 +77,14 @@ class Preparation:
     version: str
     roles: tuple[str, ...]
     address: str
-    # Whether it has finished, and the master still accepts the minion key from that time.
+    # Whether it has finished, and the master still has the minion key from that time.
     is_complete: bool
+    # That key's fingerprint, and the host's machine ID. Each is empty if it was not recorded.
+    key: str = ""
+    machine_id: str = ""
+
+    def has_other_machine_id(self, machine_id: str | None) -> bool:
+        return bool(self.machine_id and machine_id) and machine_id != self.machine_id
 
     def explain_gap(self, node: NodeSpec) -> str | None:
         """Return why the host has to be prepared again for this declaration, or None."""

@@ -73,7 +73,7 @@ def set_up(run: RunContext, node: NodeSpec, states: PreparationStates) -> Mappin
     cluster = run.cluster
     generated_sls.store(cluster.opts, PREPARATION, _SOURCE)
     minions = cluster.minions()
-    has_minion = bool(minions.accepted([node.name]))
+    has_minion = cluster.keys().is_verified(node.name)
     with run.keep_alive():
         responds = has_minion and minions.run_job([node.name], PING, []).get(node.name) is True
 
@@ -109,7 +109,7 @@ def set_up(run: RunContext, node: NodeSpec, states: PreparationStates) -> Mappin
 def check_hosts(cluster: ClusterContext, nodes: Sequence[NodeSpec]) -> dict[str, str]:
     """Run MetalK8s's checks of a new host on these minions. Return the failures by name.
 
-    A minion that is down is left out, because it is checked when it is prepared again.
+    A minion that is down is left out, because the run that brings it back checks it.
     """
     groups: dict[object, list[NodeSpec]] = {}
     for node in nodes:

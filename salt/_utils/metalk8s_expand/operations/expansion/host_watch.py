@@ -98,9 +98,9 @@ class HostWatch:
     def is_minion_unresponsive(self, name: str) -> bool:
         return self._missed_pings[name] >= salt_minions.MAX_PING_ATTEMPTS
 
-    def record_unique(self, names: Collection[str], searched_at: float) -> None:
-        """Let the next steps share a search that has found only one machine for each name."""
-        self._surveys |= dict.fromkeys(names, (duplicates.Survey(), searched_at))
+    def record_unique(self, times: Mapping[str, float]) -> None:
+        """Let the next steps know when each of these names was found on only one machine."""
+        self._surveys |= {name: (duplicates.Survey(), time) for name, time in times.items()}
 
     def ensure_only_host(self, node: NodeSpec, step: str, must_respond: bool) -> Task[None]:
         """Raise ConflictError if another machine uses the node's name.

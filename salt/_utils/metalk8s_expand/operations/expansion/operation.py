@@ -40,6 +40,7 @@ class NodeProgress:
 
     # The preflight's facts about its host, if it has the etcd role.
     etcd_host_facts: HostFacts | None = None
+    machine_id: str | None = None
     # Whether the preflight found a kubelet or credentials of an earlier deployment.
     is_former_node: bool = False
     # Whether it found grains or salt-ssh's directory.
@@ -186,6 +187,7 @@ class Expansion(Operation):
                 self.nodes[name].etcd_host_facts = hosts.facts[name]
         for name, facts in hosts.facts.items():
             self.nodes[name].has_salt_leftovers = bool(facts.get("salt_paths"))
+            self.nodes[name].machine_id = facts.get("machine_id")
         for name in hosts.former_nodes:
             self.nodes[name].is_former_node = True
         self.skipped = dict(hosts.reasons)

@@ -171,7 +171,10 @@ def reconnect_minion(expansion: Expansion, node: NodeSpec) -> Task[None]:
 
 def prepare_host(expansion: Expansion, node: NodeSpec) -> Task[None]:
     """Install software on the host, without joining it to the cluster."""
-    if expansion.plans[node.name].prepares_ahead:
+    if expansion.plans[node.name].is_prepared:
+        # All that is left is to let it wait.
+        expansion.run.trusted_hosts[node.name] = node
+    elif expansion.plans[node.name].prepares_ahead:
         yield from _prepare_ahead(expansion, node)
     else:
         yield from run_orchestration(expansion, node, StepName.PREPARE, PREPARATION, dict)
@@ -189,6 +192,7 @@ def _prepare_ahead(expansion: Expansion, node: NodeSpec) -> Task[None]:
     is_new = not expansion.nodes[node.name].is_former_node
     if is_new:
         prepared_hosts.mark_started(run.cluster, node)
+        run.trusted_hosts[node.name] = node
     _set_up_salt_ssh(expansion, node)
     # The states depend on whether an earlier attempt has installed the minion.
     set_up = partial(get_installer(run.cluster, node).set_up_preparation, run, node, states)
@@ -196,7 +200,7 @@ def _prepare_ahead(expansion: Expansion, node: NodeSpec) -> Task[None]:
     # After a failure, the job may still be running and need the entry.
     roster.delete_entry(run.cluster.opts, node.name)
     if is_new:
-        prepared_hosts.mark_finished(run.cluster, node)
+        prepared_hosts.mark_finished(run.cluster, node, expansion.nodes[node.name].machine_id)
 
 
 def _set_up_salt_ssh(expansion: Expansion, node: NodeSpec) -> None:

@@ -1,6 +1,6 @@
 """Add nodes within an open run: ``plan_expansion``, and then ``execute_expansion``.
 
-Planning changes no node or host.
+Planning changes no node or host, except that it starts the minions of prepared hosts.
 """
 
 from __future__ import annotations
@@ -11,11 +11,10 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from metalk8s_expand.cluster.config.settings import Settings
-from metalk8s_expand.cluster.hosts import duplicates, prepared_hosts
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import read_snapshot
 from metalk8s_expand.deployments.health.verification import COREDNS
-from metalk8s_expand.operations.expansion import scheduling
+from metalk8s_expand.operations.expansion import scheduling, waiting_hosts
 from metalk8s_expand.operations.expansion.completion import (
     clean_up_learners,
     collect_follow_up,
@@ -95,9 +94,6 @@ def plan_expansion(
     started = run.clock.now()
     with run.keep_alive(interruptible=True), run.cluster.cache_reads():
         run.progress("", "plan", "checking the cluster")
-        _start_search_for_duplicates(
-            run, settings.select_nodes(request.selection.resolve(settings))
-        )
         snapshot = read_snapshot(run.cluster)
         plan, names, _, warnings = preview.plan_and_check(
             run.cluster,
@@ -123,16 +119,6 @@ def plan_expansion(
     arguments = request.to_saved(settings, plan.names)
     approvals.begin(run, settings, covered, options.plan, arguments, plan.redeployments)
     return PlannedExpansion(expansion, plan, usable, names, cluster_before)
-
-
-def _start_search_for_duplicates(run: RunContext, nodes: Sequence[NodeSpec]) -> None:
-    """Let the preflight's wait for a second machine overlap the planning.
-
-    Of the hosts that the preflight will check, the prepared ones are known to have a minion.
-    """
-    prepared = prepared_hosts.list_names(run.cluster)
-    addresses = {node.name: node.address for node in nodes if node.name in prepared}
-    duplicates.prefetch_machines(run.cluster, addresses)
 
 
 def adopt_preview(
@@ -296,7 +282,8 @@ def _build_busy_node_hint(node: NodeSpec) -> Hint:
 def check_hosts(expansion: Expansion, plan: Plan) -> PreflightResult:
     """Run the preflight checks over SSH on every host that the plan will change.
 
-    The results are returned, and also recorded in ``expansion``. A failed check does not raise.
+    The minions of prepared hosts start meanwhile. The results are returned, and also recorded in
+    ``expansion``. A failed check does not raise.
     """
     if plan.is_empty:
         return PreflightResult()
@@ -304,10 +291,20 @@ def check_hosts(expansion: Expansion, plan: Plan) -> PreflightResult:
     for node in plan.hosts_to_check:
         run.progress.step(node.name, StepName.CHECK_SSH, StepState.STARTED)
     started_at = run.clock.monotonic()
+    resumption = waiting_hosts.Resumption(run, expansion.settings, plan)
+    resumption.start()
     hosts = preflight_hosts.run_host_preflight(
-        run.cluster, plan.hosts_to_check, expansion.settings, run.clock, run.progress
+        run.cluster,
+        plan.hosts_to_check,
+        expansion.settings,
+        run.clock,
+        run.progress,
+        starting=resumption.nodes,
     )
-    expansion.hosts.record_unique(hosts.unique_hosts, started_at)
+    hosts = resumption.finish(hosts)
+    expansion.hosts.record_unique(
+        dict.fromkeys(hosts.unique_hosts, started_at) | resumption.unique_at
+    )
     expansion.record_host_checks(plan, hosts)
     run.ensure_not_stopped()
     run.journal.try_save()

@@ -102,7 +102,7 @@ def collect_cluster_facts(
         etcd_peers=_find_etcd_peers(active_nodes, members),
         down_members=frozenset(member.name for member in members or () if member.healthy is None),
         keys={name: compute_fingerprint(key) for name, key in minion_keys.items()},
-        unaccepted_minions=frozenset(filterfalse(cluster.keys().is_accepted, minion_keys)),
+        unaccepted_minions=frozenset(filterfalse(cluster.keys().is_verified, minion_keys)),
         master_key=read_master_fingerprint(cluster.opts),
         master_python=get_python_version(),
         compiled_files=list_compiled_files(str(cluster.opts.get("thin_extra_mods") or "")),

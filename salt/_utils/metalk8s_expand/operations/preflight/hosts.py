@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
@@ -15,6 +15,7 @@ from metalk8s_expand.cluster.config.preflight import CheckName
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import duplicates, roster
+from metalk8s_expand.cluster.nodes.presence import Preparation
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.operations.preflight import findings, ssh, trials
@@ -70,13 +71,17 @@ def run_host_preflight(
     clock: Clock,
     progress: ProgressCallback,
     snapshot: ClusterSnapshot | None = None,
+    starting: Container[str] = (),
 ) -> PreflightResult:
+    """Check the hosts. For those whose minion is ``starting``, omit the checks that need it."""
     started = clock.now()
     started_monotonic = clock.monotonic()
     announce_hosts(progress, nodes)
     addresses = {node.name: node.address for node in nodes}
     removed = snapshot.removed if snapshot else ""
-    duplicates.prefetch_machines(cluster, addresses)
+    duplicates.prefetch_machines(
+        cluster, {name: each for name, each in addresses.items() if name not in starting}
+    )
     cluster_facts = collect_cluster_facts(cluster, settings, addresses, snapshot)
     # Nothing done on the host can make a terminating Node deployable, so its host is not checked.
     terminating = findings.find_terminating(nodes, cluster_facts)
@@ -90,19 +95,31 @@ def run_host_preflight(
     # These come last, because they would see the facts script listening on the etcd ports. On a
     # host that has already failed, they would mostly repeat the findings.
     failed = set(result.failed)
-    passed = [node for node in nodes if node.name not in failed]
-    rejections = run_deployment_checks(cluster, passed, cluster_facts.preparations)
-    queried = {node.name: node.address for node in passed}
+    passed = [node for node in nodes if node.name not in failed and node.name not in starting]
+    result = replace(result, findings=(*terminating.values(), *result.findings))
+    result = add_minion_checks(cluster, result, passed, cluster_facts.preparations, removed)
+    return replace(result, started=started, elapsed=clock.monotonic() - started_monotonic)
+
+
+def add_minion_checks(
+    cluster: ClusterContext,
+    result: PreflightResult,
+    nodes: Sequence[NodeSpec],
+    preparations: Mapping[str, Preparation],
+    removed: str = "",
+    unique: Container[str] = (),
+) -> PreflightResult:
+    """Run the deployment's own checks, and search for copies of all but the ``unique`` hosts."""
+    rejections = run_deployment_checks(cluster, nodes, preparations)
+    queried = {node.name: node.address for node in nodes if node.name not in unique}
     survey = duplicates.find_duplicates(cluster, queried, removed=removed)
-    copies = _describe_duplicates(survey, passed)
+    copies = _describe_duplicates(survey, nodes)
     # The response to the deployment's checks may have been that of the copy.
     rejections = [finding for finding in rejections if finding.node not in copies]
     return replace(
         result,
-        findings=(*terminating.values(), *result.findings, *copies.values(), *rejections),
-        unique_hosts=frozenset(survey.responsive - copies.keys()),
-        started=started,
-        elapsed=clock.monotonic() - started_monotonic,
+        findings=(*result.findings, *copies.values(), *rejections),
+        unique_hosts=result.unique_hosts | (survey.responsive - copies.keys()),
     )
 
 

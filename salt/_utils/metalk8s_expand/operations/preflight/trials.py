@@ -107,10 +107,14 @@ def _list_pre_flight_packages(host: CheckContext) -> list[str]:
 def run_deployment_checks(
     cluster: ClusterContext, nodes: Iterable[NodeSpec], preparations: Mapping[str, Preparation]
 ) -> list[Finding]:
-    """Return an error for each host that fails. One that is yet to be prepared is checked then."""
+    """Return an error for each prepared host that fails.
+
+    The others are checked during their preparation, or when a run brings their minion back.
+    """
     nodes_by_version: dict[str, list[NodeSpec]] = {}
     for node in nodes:
-        if node.name in preparations and preparations[node.name].explain_gap(node) is None:
+        is_prepared = node.name in preparations and not preparations[node.name].explain_gap(node)
+        if is_prepared and cluster.keys().is_accepted(node.name):
             nodes_by_version.setdefault(node.version, []).append(node)
     failures: dict[str, str] = {}
     for version, prepared in nodes_by_version.items():

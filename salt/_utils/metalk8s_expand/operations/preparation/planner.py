@@ -20,6 +20,7 @@ from metalk8s_expand.operations.expansion.planning.plan import (
 from metalk8s_expand.operations.expansion.planning.preview import select_nodes
 from metalk8s_expand.operations.expansion.planning.render import render_refusal
 from metalk8s_expand.operations.expansion.request import ExpandRequest
+from metalk8s_expand.operations.expansion.steps import PREPARE_STEP
 from metalk8s_expand.operations.preflight.cluster_checks import check_cluster
 from metalk8s_expand.operations.preflight.render import render_preflight
 from metalk8s_expand.operations.queue.diagnosis import predict_early_joins
@@ -31,7 +32,7 @@ from metalk8s_expand.platform.messages import Command, Hint, Problem, build_comm
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.plans import Refuse
-from metalk8s_expand.runs.steps import StepName
+from metalk8s_expand.runs.steps import PlannedStep, StepName
 
 HOST_WAVE = "hosts"
 STEPS = (StepName.CHECK_SSH, StepName.PREFLIGHT, StepName.PREPARE)
@@ -103,11 +104,16 @@ def _compute_plan(
     deployed = {name for name, obj in snapshot.nodes.items() if health.is_deployed(obj)}
     new = [name for name in selected if name not in deployed]
     node_plans = planner.compute_plan(cluster, snapshot, settings, new, clock).nodes if new else ()
-    prepared = tuple(each.name for each in node_plans if each.is_prepared)
+    is_trusted = cluster.keys().is_accepted
+    prepared = tuple(
+        each.name for each in node_plans if each.is_prepared and not is_trusted(each.name)
+    )
     unchanged = deployed.union(prepared)
     plan = PreparationPlan(
         nodes=tuple(
-            _limit_to_preparation(settings, each) for each in node_plans if not each.is_prepared
+            _limit_to_preparation(settings, each)
+            for each in node_plans
+            if each.name not in unchanged
         ),
         unchanged=tuple(name for name in selected if name in unchanged),
         max_parallel=settings.max_parallel,
@@ -130,6 +136,10 @@ def _limit_to_preparation(settings: Settings, node_plan: NodePlan) -> NodePlan:
     """Return a node's plan without anything that changes the cluster."""
     adjustments = Adjustments(preparation=node_plan.adjustments.preparation)
     reduced = replace(node_plan, steps=(), changes=(), adjustments=adjustments)
+    if node_plan.is_prepared:
+        # Its host may be off, so it is not checked.
+        reason = "it is prepared, but the master still trusts its minion"
+        return replace(reduced, steps=(PlannedStep(PREPARE_STEP, reason),))
     if not node_plan.prepares_ahead:
         return replace(reduced, blocker=node_plan.blocker or _explain_blocker(settings, node_plan))
     return replace(reduced, steps=tuple(step for step in node_plan.steps if step.name in STEPS))

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import read_snapshot
@@ -14,10 +12,8 @@ from metalk8s_expand.operations.expansion.request import ExpandOptions, ExpandRe
 from metalk8s_expand.operations.expansion.scheduling import FailureStreak, prepare_node
 from metalk8s_expand.operations.preparation import planner
 from metalk8s_expand.platform.clock import Task
-from metalk8s_expand.platform.errors import DeployError, raise_if_error
-from metalk8s_expand.platform.messages import Hint, to_problem
+from metalk8s_expand.platform.errors import raise_if_error
 from metalk8s_expand.platform.salt import capacity
-from metalk8s_expand.platform.salt.minions import find_unreachable_minions
 from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.reports.report import OperationResult, PhaseName, ReportDetails
@@ -56,8 +52,6 @@ def prepare_hosts(
     if changing.nodes:
         approvals.begin(run, settings, plan, options.plan, request.to_saved(settings, plan.names))
         _prepare_all(expansion, changing)
-        with expansion.require("the final check of the hosts", is_check=True):
-            _fail_lost_hosts(expansion, _list_prepared(expansion, plan))
 
     report = expansion.build_report(expansion.build_node_reports(plan), bool(run.stop_requested()))
     details: ReportDetails = {
@@ -74,20 +68,6 @@ def prepare_hosts(
 def _list_prepared(expansion: Expansion, plan: planner.PreparationPlan) -> list[str]:
     prepared = {name for name, state in expansion.nodes.items() if state.is_prepared}
     return sorted(prepared.union(plan.prepared))
-
-
-def _fail_lost_hosts(expansion: Expansion, names: Sequence[str]) -> None:
-    """Record an error for each prepared host whose minion was lost while others were prepared."""
-    run = expansion.run
-    with run.keep_alive():
-        reasons = find_unreachable_minions(run.cluster.minions(), names)
-    for name, reason in reasons.items():
-        expansion.errors[name] = DeployError(
-            "the host was prepared, but its minion is unreachable now",
-            code="node-unhealthy",
-            problems=[to_problem(reason)],
-            hint=Hint("start the host and its minion, and then run: ", run.build_command()),
-        )
 
 
 def _prepare_all(expansion: Expansion, plan: Plan) -> None:

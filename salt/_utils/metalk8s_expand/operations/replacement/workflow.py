@@ -13,7 +13,7 @@ from typing import Any
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.deployments.cluster_wide import running_operations
-from metalk8s_expand.operations.expansion import deploy, installers
+from metalk8s_expand.operations.expansion import deploy, installers, waiting_hosts
 from metalk8s_expand.operations.expansion import workflow as expansion_workflow
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan
 from metalk8s_expand.operations.expansion.request import ExpandOptions
@@ -79,8 +79,15 @@ def plan_replacement(
         note = orphaned_jobs.kill_jobs(run, request.old)
         plan = plan_replacement(run, settings, request)
         return replace(plan, notes=(note,))
+    _resume_new_host(run, settings, plan)
     _ensure_new_host_passes(run, settings, plan)
     return plan
+
+
+def _resume_new_host(run: RunContext, settings: Settings, plan: ReplacementPlan) -> None:
+    with run.keep_alive(interruptible=True):
+        resumption = waiting_hosts.Resumption(run, settings, plan.addition.plan)
+        raise_if_error(resumption.finish(plan.addition.hosts).error())
 
 
 def _ensure_new_host_passes(run: RunContext, settings: Settings, plan: ReplacementPlan) -> None:
@@ -91,7 +98,7 @@ def _ensure_new_host_passes(run: RunContext, settings: Settings, plan: Replaceme
     if plan.order is not Order.REMOVE_FIRST or not is_working:
         return
     for node_plan in plan.addition.plan.nodes:
-        # The preflight has run it on a prepared host.
+        # A prepared host has just passed it.
         if not node_plan.is_prepared and (problems := _check_host(run, settings, plan, node_plan)):
             raise PreflightError(
                 "the new host has not passed the deployment's own check, so nothing was removed",

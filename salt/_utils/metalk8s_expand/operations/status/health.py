@@ -157,6 +157,7 @@ def check_health(
             deployed, {*settings.nodes, *works, *(each.node for each in problems)}
         ),
         *(left_out[node.name] for node in declared if node.name in gone),
+        *checks.find_trusted_prepared_hosts(),
         *checks.find_minions_without_node({*works, *settings.nodes.keys() - gone}),
     ]
     # Unfinished operations come first, because they explain other problems.
@@ -310,6 +311,17 @@ class _Checks:
             if has_failed_pod_test(observed[name]):
                 problems += find_cordon_problems(observed[name], False, advice.get(name))
         return problems
+
+    def find_trusted_prepared_hosts(self) -> list[Problem]:
+        """Report what an interrupted run has left, or a release that did not hold keys."""
+        names = filter(self.is_selected, prepared_hosts.read(self.cluster, self.observed))
+        cause = "it is not a node yet, but the master trusts its minion; to end that: "
+        return [
+            label_with_node(
+                "prepared-host-trusted", name, Hint(cause, build_command("prepare", name))
+            )
+            for name in filter(self.cluster.keys().is_accepted, names)
+        ]
 
     def find_minions_without_node(self, known: Collection[str]) -> list[Problem]:
         """Report the accepted minions that nothing explains. They may be unrelated machines."""

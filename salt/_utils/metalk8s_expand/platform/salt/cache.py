@@ -35,7 +35,9 @@ MAX_UNCOMPRESSED_REPORT_LENGTH = 1_000_000
 # An HTML report takes up to two megabytes, and can be regenerated from the JSON report.
 MAX_STORED_HTML_REPORTS = 50
 
-RecordKind = Literal["prepared-hosts", "former-hosts", "abandoned-hosts", "spent-digests"]
+RecordKind = Literal[
+    "prepared-hosts", "held-keys", "former-hosts", "abandoned-hosts", "spent-digests"
+]
 
 
 def locate_directory(opts: Mapping[str, Any]) -> Path:

@@ -1,15 +1,20 @@
-"""Read, accept and delete minion keys on the Salt master."""
+"""Read, accept, hold and delete minion keys on the Salt master.
+
+A *held* key has been verified, and is kept in our cache instead of in Salt's directories. Its name
+stays taken, but the master neither trusts the minion nor counts it as a target.
+"""
 
 from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.platform.files import replace_file
+from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.platform.salt_calls.master import KeyManager
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -19,8 +24,11 @@ log = logging.getLogger(__name__)
 ACCEPTED = "minions"
 # Salt denies a key if it already has another one for that minion ID.
 DENIED = "minions_denied"
-UNACCEPTED = ("minions_pre", "minions_rejected", DENIED)
+PENDING = "minions_pre"
+UNACCEPTED = (PENDING, "minions_rejected", DENIED)
 KEY_DIRECTORIES = (ACCEPTED, *UNACCEPTED)
+# This takes precedence over the unaccepted keys, which anyone can send.
+HELD: cache.RecordKind = "held-keys"
 
 # Salt compares every key with every name, so for more names it is faster to read all keys.
 MAX_NAMES_PER_MATCH = 50
@@ -36,11 +44,19 @@ class Keys:
 
     def public_key(self, minion: str) -> tuple[str, str] | None:
         """Return the directory, such as ``minions_pre``, and the PEM text of a minion's key."""
-        return next(self._read_keys(minion, KEY_DIRECTORIES), None)
+        key = next(self._read_keys(minion, KEY_DIRECTORIES), None)
+        if key and key[0] == ACCEPTED:
+            return key
+        held = (cache.load_record(self._opts, HELD, minion) or {}).get("key")
+        return (HELD, str(held)) if held else key
 
     def is_accepted(self, minion: str) -> bool:
         key = self.public_key(minion)
         return key is not None and key[0] == ACCEPTED
+
+    def is_verified(self, minion: str) -> bool:
+        key = self.public_key(minion)
+        return key is not None and key[0] in (ACCEPTED, HELD)
 
     def read_unaccepted(self, minion: str) -> list[str]:
         """Return the PEM text of each pending, rejected or denied key of a minion."""
@@ -56,8 +72,14 @@ class Keys:
         """Return the PEM text of each minion that has a key, preferably of an accepted one."""
         requested = set(minions)
         if self._stores_files():
-            files = {name: self.public_key(name) for name in requested}
-            return {name: file[1] for name, file in files.items() if file}
+            return self._read_each(requested)
+        held = requested & cache.list_records(self._opts, HELD)
+        return self._read_together(requested) | self._read_each(held)
+
+    def _read_each(self, minions: Iterable[str]) -> dict[str, str]:
+        return {name: key[1] for name in minions if (key := self.public_key(name))}
+
+    def _read_together(self, requested: Collection[str]) -> dict[str, str]:
         keys = KeyManager(self._opts)
         known = {
             name for names in keys.list_names().values() for name in names if name in requested
@@ -75,15 +97,33 @@ class Keys:
         }
 
     def accept(self, minion: str) -> bool:
-        """Accept a minion's pending key, and return whether the master then has it as accepted."""
-        log.debug("accepting the pending key of minion %s", sanitize(minion))
-        KeyManager(self._opts).accept(minion)
-        return self.is_accepted(minion)
+        """Accept a minion's held or pending key, and return whether it is then accepted."""
+        log.debug("accepting the key of minion %s", sanitize(minion))
+        directory, key = self.public_key(minion) or ("", "")
+        pending = dict(self._read_keys(minion, [PENDING])).get(PENDING, "")
+        if directory == HELD and pending.strip() != key.strip():
+            self.add(minion, key)
+        else:
+            KeyManager(self._opts).accept(minion)
+        is_accepted = self.is_accepted(minion)
+        if is_accepted:
+            self.drop_held(minion)
+        return is_accepted
+
+    def hold(self, minions: Sequence[str]) -> None:
+        """Move these accepted keys out of Salt's directories."""
+        for minion, key in self.public_keys(minions).items():
+            cache.save_record(self._opts, HELD, minion, {"key": key})
+        # This also makes Salt replace the session key that all its minions share.
+        KeyManager(self._opts).delete({ACCEPTED: list(minions)})
+
+    def drop_held(self, minion: str) -> None:
+        cache.locate_record(self._opts, HELD, minion).unlink(missing_ok=True)
 
     def add(self, minion: str, public_key: str) -> None:
         """Store an accepted key for a minion that has not contacted the master yet.
 
-        The caller must have verified the key's origin, and that the minion has no key yet.
+        The caller must have verified the key's origin, and that no other key is accepted.
         """
         log.debug("storing an accepted key for minion %s", sanitize(minion))
         if KeyManager(self._opts).store_in_cache(minion, public_key):
@@ -94,13 +134,15 @@ class Keys:
 
     def delete(self, minion: str) -> bool:
         """Delete all keys of a minion, and return whether there were any."""
+        had_key = self.public_key(minion) is not None
         keys = KeyManager(self._opts)
         listing = keys.list_names().items()
         matches = {directory: [minion] for directory, names in listing if minion in names}
         if matches:
             log.debug("deleting the key of minion %s from %s", sanitize(minion), list(matches))
             keys.delete(matches)
-        return bool(matches)
+        self.drop_held(minion)
+        return had_key
 
     def accepted(self) -> list[str]:
         return self._list_names(ACCEPTED)

@@ -438,8 +438,14 @@ class RepeatedJob:
     """One function with its arguments. It must be safe to run any number of times."""
 
     def __init__(
-        self, minions: Minions, clock: Clock, function: str, arguments: Sequence[object] = ()
+        self,
+        minions: Minions,
+        clock: Clock,
+        function: str,
+        arguments: Sequence[object] = (),
+        timeout_s: float = RETURN_TIMEOUT_S,
     ) -> None:
+        self._timeout_s = timeout_s
         self._minions = minions
         self._clock = clock
         self._function = function
@@ -458,7 +464,7 @@ class RepeatedJob:
             return {}
         sent_at = self._clock.monotonic()
         job_id, values = self._minions.send_job(
-            targets, self._function, self._arguments, RETURN_TIMEOUT_S
+            targets, self._function, self._arguments, self._timeout_s
         )
         job = _PendingJob(job_id, sent_at, set(targets))
         self._pending.append(job)

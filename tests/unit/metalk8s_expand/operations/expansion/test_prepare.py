@@ -15,7 +15,6 @@ from metalk8s_expand.cluster.hosts.minion_key import ACCEPTED
 from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.commands.context import CommandContext
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection
-from metalk8s_expand.deployments.metalk8s.deployment import INSTALLER
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.platform.salt.no_op_states import OVERRIDES_KEY
@@ -23,7 +22,7 @@ from metalk8s_expand.runs.journal.reader import read_journal
 from tests.extension import ROOT
 from tests.results import read_deployment
 from tests.simulation.cluster import VERSION, Cluster
-from tests.simulation.machines import KUBELET, MINION
+from tests.simulation.machines import KUBELET
 
 pytestmark = pytest.mark.heavy
 
@@ -176,7 +175,7 @@ def test_killed_preparation_is_finished_by_the_next_run(site):
     assert len(site.preparations) == 2
 
 
-def test_upgrade_prepares_the_host_again_through_its_minion(site):
+def test_upgrade_prepares_the_host_again_and_checks_it_last(site):
     site.declare("w-1")
     site.prepare()
     site.opts["file_roots"]["metalk8s-134.0.1"] = site.opts["file_roots"][f"metalk8s-{VERSION}"]
@@ -186,34 +185,20 @@ def test_upgrade_prepares_the_host_again_through_its_minion(site):
     assert site.expand()["retcode"] == 0
 
     states = read_states(site, "w-1")
-    assert SSH_STATE not in states
-    assert "metalk8s_checks.node" in str(states)
+    assert (SSH_STATE in states, "Check node" in states) == (True, False)
+    assert list(states)[-1] == "Check the host"
     assert VERSION not in str(states)
-
-
-def test_host_whose_minion_is_down_is_prepared_again(site):
-    site.declare("w-1")
-    site.prepare()
-    site.stop("w-1", MINION)
-    site.prepare()
-    states = list(read_states(site, "w-1"))
-    assert (SSH_STATE in states, "Check node" in states, states[-1]) == (
-        True,
-        False,
-        "Check the host",
-    )
 
 
 def test_skipped_checks_run_with_the_declared_roles(site):
     site.declare("cp-1", "w-1", "w-2")
     site.prepare()
     site.minions.answers["w-1", "metalk8s_checks.node"] = "firewalld conflicts"
-    site.stop("w-2", MINION)
     nodes = settings.parse(site.pillar).nodes
 
-    assert INSTALLER.check_prepared_hosts(site.context, list(nodes.values())) == {
-        "w-1": "firewalld conflicts"
-    }
+    problems = site.expand()["error"]["problem_details"]
+
+    assert [(each["node"], each["code"]) for each in problems] == [("w-1", "deployment")]
     checked_roles = {
         name: arguments[0]["roles"]
         for names, function, arguments in site.minions.asked
@@ -383,8 +368,8 @@ def test_fault_on_the_master_is_not_blamed_on_the_tree(site):
 
 def test_plan_explains_only_a_repeated_preparation(site):
     site.declare("w-1")
+    site.behaviors["w-1"].fails_in_preparation = "broken"
     site.prepare()
-    site.stop("w-1", MINION)
     site.declare("w-2")
 
     workers = site.plan()["workers"]
@@ -394,3 +379,19 @@ def test_plan_explains_only_a_repeated_preparation(site):
     states = [(each["prepared_before"], each["registered"], each["deployed"]) for each in workers]
     assert states == [(True, False, False), (False, False, False)]
     assert ("w-1" in causes, "w-2" in causes) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("unprepared", "prepared"), [("w-1", "w-2,w-3"), ("cp-1", "w-1,w-2"), ("cp-1", "cp-2,w-1")]
+)
+def test_prepared_hosts_do_not_wait_for_an_unprepared_canary(site, unprepared, prepared):
+    names = prepared.split(",")
+    site.declare(unprepared, *names)
+    site.monitor_pod_network()
+    assert site.prepare(prepared)["ok"]
+
+    assert site.plan()["canary"] == names[0]
+    assert site.expand()["ok"]
+
+    assert site.deployments[0].node == names[0]
+    assert site.deployments[0].started < list_preparations(site, unprepared)[0].ended

@@ -9,10 +9,19 @@ import mock
 import pytest
 import salt.config
 import salt.key
+from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from metalk8s_expand.platform.salt.keys import ACCEPTED, Keys
+from metalk8s_expand.platform.salt.keys import ACCEPTED, HELD, Keys
 
 PEM = "-----BEGIN PUBLIC KEY-----\nMIIBIjANBgkq\nhkiG9w0BAQEF\n-----END PUBLIC KEY-----\n"
+# Salt only accepts a pending key that it can parse.
+RSA_KEY = (
+    rsa.generate_private_key(65537, 2048)
+    .public_key()
+    .public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
+    .decode()
+)
 
 
 @pytest.fixture
@@ -66,6 +75,50 @@ def test_added_key_can_be_deleted(opts: dict[str, Any]) -> None:
     assert keys.delete("w-1")
     assert keys.public_key("w-1") is None
     assert not keys.delete("w-1")
+
+
+def list_salts_keys(opts):
+    listed = salt.key.get_key({**opts, "output": "quiet"}).list_keys()
+    return {directory: list(names) for directory, names in listed.items() if names}
+
+
+@pytest.fixture
+def held(opts):
+    keys = Keys(opts)
+    keys.add("w-1", RSA_KEY)
+    keys.hold(["w-1"])
+    return keys
+
+
+@pytest.mark.heavy
+def test_held_key_is_unknown_to_salt_until_it_is_accepted(opts, held):
+    assert not list_salts_keys(opts)
+    assert (held.is_accepted("w-1"), held.is_verified("w-1")) == (False, True)
+    assert held.public_keys(["w-1"])["w-1"].split() == RSA_KEY.split()
+
+    assert held.accept("w-1")
+
+    assert list_salts_keys(opts) == {ACCEPTED: ["w-1"]}
+    held.delete("w-1")
+    assert held.public_key("w-1") is None
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("sent", [RSA_KEY, PEM], ids=["own", "impostor's"])
+def test_held_key_wins_over_a_pending_one(opts, held, sent):
+    (Path(opts["pki_dir"]) / "minions_pre/w-1").write_text(sent)
+    assert held.public_key("w-1")[0] == HELD
+
+    assert held.accept("w-1")
+
+    assert held.public_key("w-1")[1].split() == RSA_KEY.split()
+    assert sent != RSA_KEY or not held.read_unaccepted("w-1")
+
+
+@pytest.mark.heavy
+def test_held_key_can_be_deleted(held):
+    assert held.delete("w-1")
+    assert held.public_key("w-1") is None
 
 
 def test_keys_are_read_without_salts_list(opts: dict[str, Any]) -> None:

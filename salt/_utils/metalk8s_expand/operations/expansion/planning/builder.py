@@ -30,7 +30,6 @@ from metalk8s_expand.operations.registration.blockers import (
 )
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject
 from metalk8s_expand.platform.messages import Hint, Problem, build_command, label_with_node
-from metalk8s_expand.platform.salt.minions import find_unreachable_minions
 from metalk8s_expand.runs.steps import StepName, select_steps
 
 
@@ -68,16 +67,21 @@ def build_plan(
         node_plans.append(replace(node_plan, skipped_checks=skipped_checks))
 
     needed = [plan for plan in node_plans if plan.is_needed]
-    control_plane = [plan for plan in needed if plan.node.is_control_plane]
-    # Masters without etcd go last: an API server only lists the members that exist when it is
-    # deployed, and workers may be waiting for the first new member.
-    control_plane.sort(key=lambda plan: not plan.node.is_etcd)
-    workers = [plan for plan in needed if not plan.node.is_control_plane]
     return Plan(
-        nodes=(*control_plane, *workers),
+        nodes=order_nodes(needed),
         unchanged=tuple(plan.name for plan in node_plans if not plan.is_needed),
         max_parallel=settings.max_parallel,
     )
+
+
+def order_nodes(node_plans: Collection[NodePlan]) -> tuple[NodePlan, ...]:
+    """Return the control-plane nodes in the order in which they join, and then the workers."""
+    control_plane = [plan for plan in node_plans if plan.node.is_control_plane]
+    # Masters without etcd go last: an API server only lists the members that exist when it is
+    # deployed, and workers may be waiting for the first new member. And no host that is ready
+    # should wait for the preparation of another.
+    control_plane.sort(key=lambda plan: (not plan.node.is_etcd, plan.prepares_ahead))
+    return (*control_plane, *(plan for plan in node_plans if not plan.node.is_control_plane))
 
 
 def build_node_plan(
@@ -166,15 +170,10 @@ def inspect_new_hosts(
         return NewHosts({}, ())
     records = prepared_hosts.read(cluster, snapshot.nodes, list(new), snapshot.removed)
     gaps = {name: record.explain_gap(new[name]) for name, record in records.items()}
-    minions = cluster.minions()
-    if prepared := [name for name, gap in gaps.items() if gap is None]:
-        gaps.update(find_unreachable_minions(minions, prepared))
     # With both a Node and a minion, a waiting master would enter the other nodes' API proxies.
     unrecorded = new.keys() - records.keys() - snapshot.nodes.keys()
     # An accepted minion may be a former or half-deployed node, with a kubelet and certificates.
-    blank = unrecorded - minions.accepted(
-        cluster.keys().public_keys(unrecorded - {snapshot.removed})
-    )
+    blank = unrecorded - set(filter(cluster.keys().is_verified, unrecorded - {snapshot.removed}))
     gaps.update(dict.fromkeys(blank, NEVER_DEPLOYED))
 
     return NewHosts(gaps, records.keys())

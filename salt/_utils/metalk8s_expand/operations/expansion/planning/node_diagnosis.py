@@ -272,8 +272,7 @@ def describe_unresponsive_minions(
     advice = _list_hints(settings, others, snapshot.nodes) if others else []
     if prepared:
         hosts = ",".join(list(prepared)[:MAX_MINIONS_PER_HINT])
-        start = "start the prepared hosts and their minions, or give up those that are off: "
-        advice.append(Hint(start, build_command("remove_node", hosts, force=True)))
+        advice.append(Hint("let the prepared hosts wait: ", build_command("prepare", hosts)))
     names = format_first_names(unresponsive)
     message = join_hints([f"these minions do not respond, {impact}: {names}", *advice])
     return [*warnings, to_problem(message)]

@@ -570,16 +570,22 @@ class Plan(BasePlan):
 
     @property
     def new_nodes(self) -> list[str]:
-        """The names of the nodes to deploy that are not Ready yet, control-plane nodes first.
+        """The names of the nodes to deploy that are not Ready yet, in the order for a canary.
 
         These nodes are about to join the Pod network. They include nodes whose earlier deployment
         failed before they became Ready. The list is empty if nothing monitors the Pod network.
         """
         if self.pod_network is None:
             return []
+        # The others would wait for a canary's preparation. Control-plane nodes keep their order.
+        is_first_unprepared = any(each.prepares_ahead for each in self.control_plane[:1])
+
+        def is_delayed(plan: NodePlan) -> bool:
+            return plan.prepares_ahead or (plan.node.is_control_plane and is_first_unprepared)
+
         return [
             plan.name
-            for plan in self.nodes
+            for plan in sorted(self.nodes, key=is_delayed)
             if plan.has_step(StepName.DEPLOY) and not self.pod_network.includes(plan.name)
         ]
 

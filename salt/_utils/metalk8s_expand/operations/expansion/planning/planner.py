@@ -22,7 +22,11 @@ from metalk8s_expand.deployments.interface.traits import Adjustments, Traits
 from metalk8s_expand.deployments.resolver import find_role_blockers, resolve_deployment
 from metalk8s_expand.operations.expansion.installers import get_installer, group_by_installer
 from metalk8s_expand.operations.expansion.planning import host_conflicts, refusals
-from metalk8s_expand.operations.expansion.planning.builder import build_plan, inspect_new_hosts
+from metalk8s_expand.operations.expansion.planning.builder import (
+    build_plan,
+    inspect_new_hosts,
+    order_nodes,
+)
 from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
     diagnose_nodes,
     find_interrupted_upgrades,
@@ -226,7 +230,7 @@ class _Stages:
                 return adjusted.reject(planned.blockers[name])
             return plan_preparation(adjusted, hosts.gaps, hosts.recorded, name not in undeclared)
 
-        node_plans = tuple(map(complete, drafts))
+        node_plans = order_nodes([complete(draft) for draft in drafts])
         warnings = [*planned.warnings, *hosts.list_warnings(node_plans)]
         registering = [each.node for each in node_plans if each.changes_node]
         for installer, group in group_by_installer(cluster, registering).items():

@@ -1,0 +1,147 @@
+"""Between ``prepare`` and its window, the Salt master does not trust a host or send it jobs."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from metalk8s_expand.platform.salt import cache
+from tests.simulation.cluster import METALK8S
+from tests.simulation.machines import MINION
+
+
+@pytest.fixture
+def site(cluster):
+    cluster.declare("w-2", "w-3")
+    cluster.master.jobs.clear()
+    assert cluster.prepare()["prepared"] == ["w-2", "w-3"]
+    return cluster
+
+
+def is_waiting(site, name):
+    machine = site.machines[site.pillar["nodes"][name]["address"]]
+    return name not in site.minions.accepted() and MINION in machine.disabled
+
+
+def list_codes(result):
+    return {each["code"] for each in result["error"]["problem_details"]}
+
+
+def prepare_like_0_7_0(site, name):
+    """That release left the minion running and accepted, and recorded no machine ID."""
+    site.keys.accept(name)
+    site.machine(name).start(MINION)
+    path = cache.locate_record(site.context.opts, "prepared-hosts", name)
+    record = json.loads(path.read_text())
+    path.write_text(
+        json.dumps({key: record[key] for key in ("version", "roles", "address", "key")})
+    )
+
+
+def test_host_waits_through_a_reboot_and_commands_that_only_read(operator, site):
+    site.power_on("w-2")
+    site.minions.asked.clear()
+
+    for command in ("plan", "expand dry_run=True", "preflight", "status", "health", "prepare"):
+        assert operator.run(command).exit_code == 0
+
+    assert is_waiting(site, "w-2")
+    assert not any("w-2" in targets for targets, _, _ in site.minions.asked)
+
+
+def test_window_deploys_the_host_without_another_preparation(operator, site):
+    assert operator.run("expand w-2").exit_code == 0
+
+    assert len(site.preparations) == 2
+    assert not site.machine("w-2").disabled
+    assert is_waiting(site, "w-3")
+
+
+def test_more_hosts_than_ssh_parallel_are_brought_back(operator, site):
+    site.pillar["ssh_parallel"] = 1
+
+    assert operator.run("expand").exit_code == 0
+    assert len(site.preparations) == 2
+
+
+@pytest.mark.parametrize("skip", [[], ["stale-node", "leftovers"]])
+@pytest.mark.parametrize("change", [{"machine_id": "f" * 32}, {"copied_key": "another key"}])
+def test_another_machine_is_never_trusted(site, change, skip):
+    machine = site.machine("w-2")
+    machine.copied_key = machine.minion_key
+    vars(machine).update(change)
+    site.pillar["nodes"]["w-2"]["preflight"] = {"skip": skip}
+    site.keys.accepted.clear()
+
+    result = site.expand("w-2")
+
+    assert "stale-node-name-taken" in list_codes(result)
+    assert not site.keys.accepted
+    assert is_waiting(site, "w-2")
+
+
+@pytest.mark.parametrize("operator", [METALK8S], indirect=True)
+def test_hosts_wait_again_after_a_refusal(operator, site):
+    site.machine("w-2").conflict = "firewalld is running"
+
+    outcome = operator.run("expand")
+
+    assert "deployment" in outcome.codes
+    assert is_waiting(site, "w-2")
+    assert is_waiting(site, "w-3")
+    assert not site.deployments
+
+
+def test_minion_that_does_not_start_is_installed_again(operator, site):
+    site.machine("w-2").has_broken_minion = True
+
+    failed = operator.execute("expand")
+
+    assert "minion-unresponsive" in failed.codes
+    assert operator.run(failed.error_advice[0]).exit_code == 0
+    assert [job.node for job in site.preparations[2:]] == ["w-2"]
+
+
+def test_failed_preparation_is_not_trusted_either(site):
+    site.declare("w-4")
+    site.behaviors["w-4"].fails_in_preparation = "no such package"
+
+    assert not site.prepare()["ok"]
+
+    assert is_waiting(site, "w-4")
+
+
+@pytest.mark.parametrize("is_on", [True, False])
+def test_advice_of_health_lets_a_host_of_0_7_0_wait(operator, site, is_on):
+    prepare_like_0_7_0(site, "w-2")
+    site.machine("w-2").is_on = is_on
+    health = operator.run("health")
+    assert [each["code"] for each in health.result["warning_details"]] == ["prepared-host-trusted"]
+
+    report = operator.run(health.advice[0]).report
+
+    assert report["ok"]
+    assert ("minion-not-stopped" in {each["code"] for each in report["note_details"]}) != is_on
+    assert "w-2" not in site.minions.accepted()
+    site.power_on("w-2")
+    assert operator.run("expand").exit_code == 0
+    assert len(site.preparations) == 2
+
+
+def test_host_of_0_7_0_is_deployed_as_it_is(operator, site):
+    prepare_like_0_7_0(site, "w-2")
+
+    assert operator.run("expand w-2").exit_code == 0
+    assert len(site.preparations) == 2
+
+
+@pytest.mark.parametrize("force", [False, True])
+def test_removal_frees_the_name_of_a_waiting_host(operator, site, force):
+    machine = site.machine("w-2")
+    machine.is_on = not force
+
+    assert operator.run(f"remove_node w-2 force={force}").exit_code == 0
+
+    assert site.keys.public_key("w-2") is None
+    assert machine.is_wiped != force
