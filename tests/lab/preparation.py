@@ -12,15 +12,18 @@ from tests.lab.removals import succeeded
 PRINT_PROBLEMS = """
 systemctl is-active kubelet | grep -x -e active -e activating
 systemctl is-enabled kubelet 2>/dev/null | grep -x enabled
+systemctl is-active salt-minion | grep -x -e active -e activating
+systemctl is-enabled salt-minion | grep -x enabled
 find /etc/kubernetes /var/lib/etcd /var/lib/metalk8s/backups -type f 2>/dev/null
 ctr --namespace k8s.io images list --quiet | grep -q kube-proxy || echo the images are missing
 """
 
 
 def assert_host_only_waits(name: str) -> None:
-    """Check that a host has its images, but no running kubelet and no file of the cluster."""
+    """Check that a host has its images, but no running service and no file of the cluster."""
     problems = on(name, "sh", "-c", PRINT_PROBLEMS).stdout
     assert not problems, f"{name}: {problems}"
+    assert f'"{name}"' not in on("bootstrap", "salt-key", "--out=json").stdout
 
 
 def prepare_and_check(*hosts: str) -> dict:
@@ -34,9 +37,8 @@ def prepare_and_check(*hosts: str) -> dict:
     assert (names(get("nodes")), voters()) == before
     for name in hosts:
         assert_host_only_waits(name)
-    salt = ("salt", "--out=json", "--static", "--list", selection)
-    pillars = json.loads(on("bootstrap", *salt, "pillar.items").stdout)
-    assert not any(pillars[name]["metalk8s"].get("secrets") for name in hosts)
+        pillar = on("bootstrap", "salt-run", "--out=json", "pillar.show_pillar", name).stdout
+        assert not json.loads(pillar).get("metalk8s", {}).get("secrets")
     plan = runner("plan", selection)[1]
     is_prepared = {
         node["node"]: node["prepared"] for node in plan["control_plane"] + plan["workers"]

@@ -78,12 +78,11 @@ def restore_bootstrap_node() -> None:
     nodes = names(get("nodes"))
     for name in nodes:
         on(name, "sh", "-ec", FORGET_MASTER)
-    on(PREPARED, "systemctl", "restart", "salt-minion")
 
     def accept_keys() -> bool:
         on("bootstrap", "salt-key", "--accept-all", "--yes", check=False)
         keys = json.loads(on("bootstrap", "salt-key", "--out=json").stdout)
-        return set(keys["minions"]) == {*nodes, PREPARED}
+        return set(keys["minions"]) == set(nodes)
 
     until("the keys of the minions", accept_keys)
     wait_for_minions(*nodes)

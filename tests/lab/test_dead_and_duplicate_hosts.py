@@ -72,14 +72,14 @@ def test_copy_of_a_prepared_host_stops_the_expansion():
         stdin=archive,
     )
     on("cp-2", "systemctl", "restart", "salt-minion")
-    until("the copy to respond", lambda: runner("preflight", NODE)[0], 120)
+    until("its key", lambda: NODE in on("bootstrap", "salt-key", "--list=pre").stdout, 120)
 
     code, result, _ = runner("expand", NODE)
 
     [problem] = result["error"]["problem_details"]
     assert (code, problem["code"]) == (3, "duplicate-host")
     assert all(ADDRESSES[host] in problem["message"] for host in (NODE, "cp-2"))
-    assert runner("register", NODE)[1]["error"]["code"] == "duplicate-host"
+    assert NODE not in on("bootstrap", "salt-key", "--list=accepted").stdout
     assert names(get("nodes")) == ["bootstrap"]
     assert on("cp-2", "test", "-e", "/etc/kubernetes/kubelet.conf", check=False).returncode
 

@@ -44,6 +44,7 @@ from tests.lab.imitation import (
     members,
     passes_upgrade_check,
     read_ingress_addresses,
+    run_upgrade_jobs,
 )
 from tests.lab.members import voters
 from tests.lab.preparation import prepare_and_check
@@ -338,7 +339,8 @@ def work_after_the_precheck() -> None:
 
 def work_after_an_interruption() -> None:
     upgrade_metalk8s_to_134()
-    wait_for_minions(WORKER, "cp-1")
+    lab("stop", "cp-1")
+    wait_for_minions(WORKER)
 
     code, result, _ = runner("expand", WORKER)
 
@@ -349,6 +351,11 @@ def work_after_an_interruption() -> None:
 
 
 def add_prepared_and_wiped_hosts() -> None:
+    """The prepared host is off while the upgrade sends its jobs to all minions."""
+    run_upgrade_jobs()
+    lab("start", "cp-1")
+    on("cp-1", "systemctl", "is-system-running", "--wait", check=False)
+
     code, _, process = runner("expand", f"cp-1,{INFRA}", timeout=1800)
 
     assert code == 0

@@ -142,10 +142,11 @@ def test_prepared_host_is_checked_again(unit, command, cause):
     assert code == 3
     assert cause in result["error"]["text"]
     assert names(get("nodes")) == ["bootstrap"]
+    assert_host_only_waits("cp-1")
 
 
 @changes(prepared)
-def test_reboot_does_not_start_the_kubelet():
+def test_reboot_starts_neither_the_kubelet_nor_the_minion():
     lab("stop", "cp-1")
     lab("start", "cp-1")
     on("cp-1", "systemctl", "is-system-running", "--wait", check=False)
