@@ -314,7 +314,8 @@ class _Checks:
 
     def find_trusted_prepared_hosts(self) -> list[Problem]:
         """Report what an interrupted run has left, or a release that did not hold keys."""
-        names = filter(self.is_selected, prepared_hosts.read(self.cluster, self.observed))
+        declared = filter(self.is_selected, self.settings.nodes)
+        names = prepared_hosts.read(self.cluster, self.observed, declared)
         cause = "it is not a node yet, but the master trusts its minion; to end that: "
         return [
             label_with_node(
@@ -326,7 +327,7 @@ class _Checks:
     def find_minions_without_node(self, known: Collection[str]) -> list[Problem]:
         """Report the accepted minions that nothing explains. They may be unrelated machines."""
         cluster = self.cluster
-        explained = {*known, *self.observed, *prepared_hosts.list_names(cluster)}
+        explained = {*known, *self.observed}
         names = cluster.minions().accepted() - explained - {get_master_node(cluster.opts)}
         return [
             label_with_node(

@@ -266,7 +266,7 @@ def describe_unresponsive_minions(
         # Salt first waits for a response, and then for a sign that the job is still running.
         delay_s = sum(int(cluster.opts.get(key) or 0) for key in ("timeout", "gather_job_timeout"))
         impact += f", but the deployment of each node waits {delay_s} s or more for them"
-    prepared = prepared_hosts.read(cluster, snapshot.nodes, unresponsive)
+    prepared = prepared_hosts.read(cluster, snapshot.nodes, settings.nodes.keys() & unresponsive)
     # The usual advice, to run expand, would add a prepared host, or cancel a removal.
     others = [name for name in unresponsive if name not in {*prepared, *plan.unfinished, replaced}]
     advice = _list_hints(settings, others, snapshot.nodes) if others else []
