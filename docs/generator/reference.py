@@ -93,7 +93,7 @@ which can cost 15 s.
 WIPE_LIMITS = """\
 The wipe leaves:
 
-* packages, logs, disks, local volumes and host paths
+* packages, other logs, disks, local volumes and host paths
 * other programs' firewall rules and routes, and until a reboot any that the host's `iptables-save`
   or `ipset` cannot read
 * anything that is mounted or linked below a wiped path

@@ -61,6 +61,14 @@ MINION_CONFIG = "/etc/salt/minion"
 MINION_CONFIG_DIRECTORY = "/etc/salt/minion.d"
 MINION_ID = "/etc/salt/minion_id"
 METALK8S_MINION_CONFIG = MINION_CONFIG_DIRECTORY + "/99-metalk8s.conf"
+# Salt logs the difference when it rewrites a file, so this has the key of each renewed kubeconfig.
+MINION_LOG = "/var/log/salt/minion"
+# Matches the rotated logs too.
+MINION_LOGS = MINION_LOG + "*"
+# At these console levels, systemd's journal and syslog get the same lines.
+VERBOSE_LOG_LEVELS = ("info", "profile", "debug", "trace", "garbage", "all")
+# MetalK8s's plugin for sos copies the minion's logs into these.
+SOS_REPORTS = "/var/tmp/sosreport-*"
 MINION_KEYS = "/etc/salt/pki/minion"
 MASTER_KEY = MINION_KEYS + "/minion_master.pub"
 REPOSITORY_FILES = "/etc/yum.repos.d/metalk8s-*.repo"
@@ -116,9 +124,12 @@ AMBIGUOUS_PATHS = (
     "/run/fluent-bit",
     SALT_SSH_DIRECTORIES,
     THIN_DIRECTORY,
+    MINION_LOGS,
+    # A job that is killed while it writes a file leaves the new content here.
+    "/tmp/__salt.tmp.*",
 )
 # Files that the role states of this project or of MetalK8s, or the programs they run, create on a
-# host. Programs, packages, archives and logs stay, since they hold no cluster data. Volumes stay:
+# host. Programs, packages, archives and other logs stay, since they hold no keys. Volumes stay:
 # nothing below /var/lib/metalk8s/storage is listed. Files that identify the node go last, so that
 # the next call recognizes and continues an interrupted reset. "*" stands for the rest of a name.
 PATHS = (
@@ -668,8 +679,8 @@ def has_content(host, path, mounts):
 def is_directory_link(host, path):
     """Return whether an operator has moved a directory elsewhere. That disk may be unmounted."""
     full_path = host.add_root(path)
-    # Any user can create a link with the name of salt-ssh's directory.
-    if not os.path.islink(full_path) or fnmatch.fnmatchcase(path, SALT_SSH_DIRECTORIES):
+    # Any user can create a link in these directories.
+    if not os.path.islink(full_path) or path.startswith(("/tmp/", "/var/tmp/")):
         return False
     return os.path.isdir(full_path) or path in DIRECTORY_CONTENTS
 
@@ -1008,6 +1019,7 @@ def reset(host):
     unmount_pod_mounts(host)
     if is_node:
         remove_archive_mounts(host)
+    report_remaining_logs(host, is_node)
 
     remove_pod_network(host, networks)
     if uses_calico:
@@ -1520,6 +1532,24 @@ def report_remaining_packages(host):
         command = f"dnf remove {names}"
         host.left.append(f"the packages {names}; to remove them: {command}")
         host.suggested_commands.append(command)
+
+
+def report_remaining_logs(host: Host, is_node: bool) -> None:
+    """Name the copies of the minion's log that are not ours to delete."""
+    copies = host.glob(SOS_REPORTS)
+    if not is_node:
+        copies += host.glob(MINION_LOGS)
+    log_file = read_minion_option(host, "log_file") or MINION_LOG
+    if os.path.islink(host.add_root(log_file)):
+        log_file = host.strip_root(os.path.realpath(host.add_root(log_file)))
+    if log_file != MINION_LOG:
+        copies.append(log_file)
+    if read_minion_option(host, "log_level") in VERBOSE_LOG_LEVELS:
+        copies.append("the journal and syslog")
+    if copies:
+        host.left.append(
+            f"the minion's log in {', '.join(copies)}; it may hold the keys of renewed kubeconfigs"
+        )
 
 
 def read_lines(host, path):

@@ -131,6 +131,57 @@ def test_a_second_run_changes_nothing(node: HostFiles) -> None:
     }
 
 
+KEY_COPIES = {
+    "/var/log/salt/minion": "a diff",
+    "/var/log/salt/minion.1": "a diff",
+    "/var/log/salt/minion-20260104.gz": "a diff",
+    "/tmp/__salt.tmp.k3j2h1": "a kubeconfig",
+}
+
+
+def test_copies_that_salt_has_made_of_keys_are_wiped(node: HostFiles) -> None:
+    node.write({**KEY_COPIES, "/var/cache/salt/minion/file_backup/etc/a.conf_1": "a kubeconfig"})
+
+    response = node.run_script()
+
+    assert (response["failed"], response["left"]) == ([], [])
+    assert node.files() == KEPT
+
+
+def test_log_of_a_minion_does_not_make_a_host_a_node(blank: HostFiles) -> None:
+    blank.write(KEY_COPIES)
+
+    assert blank.run_script(mode="look")["traces"] == []
+    assert blank.run_script()["changes"] == []
+
+
+@pytest.mark.parametrize(
+    ("files", "named"),
+    [
+        ({"/var/tmp/sosreport-w-1-2026-01-04-a.tar.xz": "logs"}, "/var/tmp/sosreport-w-1"),
+        ({"/etc/salt/minion.d/site.conf": "log_file: /data/minion.log"}, "/data/minion.log"),
+        ({"/etc/salt/minion.d/site.conf": "log_level: debug"}, "journal"),
+    ],
+)
+def test_operators_copy_of_the_log_is_kept_and_named(node: HostFiles, files, named) -> None:
+    node.write(files)
+
+    [left] = node.run_script()["left"]
+
+    assert named in left
+    assert node.files() == KEPT | files.keys()
+
+
+def test_target_of_a_linked_log_is_named(node: HostFiles) -> None:
+    node.write({"/data/minion.log": "a diff"})
+    node.at("/var/log/salt").mkdir()
+    node.at("/var/log/salt/minion").symlink_to(node.at("/data/minion.log"))
+
+    [left] = node.run_script()["left"]
+
+    assert "/data/minion.log" in left
+
+
 def test_identity_files_are_wiped_last() -> None:
     assert set(reset_host.PATHS[-2:]) < set(reset_host.IDENTITY_FILES)
     assert set(reset_host.IDENTITY_FILES) < set(reset_host.PATHS)
@@ -220,10 +271,12 @@ def test_file_that_arrives_behind_a_link_during_the_reset_stays(node: HostFiles)
     assert {"/data/x", "/var/lib/etcd/member"} <= node.files()
 
 
-@pytest.mark.parametrize("link", ["/etc/kubernetes/link", "/var/tmp/.user_1a2b3c_salt"])
+@pytest.mark.parametrize(
+    "link", ["/etc/kubernetes/link", "/var/tmp/.user_1a2b3c_salt", "/tmp/__salt.tmp.a"]
+)
 def test_other_links_are_not_followed(node: HostFiles, link: str) -> None:
     node.write({"/data/member": "kept"})
-    node.at("/var/tmp").mkdir()
+    node.at(link).parent.mkdir(exist_ok=True)
     node.at(link).symlink_to(node.at("/data"))
 
     assert node.run_script()["failed"] == []
