@@ -97,6 +97,9 @@ _BLOCK = re.compile(
 _CREDENTIAL_RULES = [
     re.compile(pattern)
     for pattern in (
+        # A line of wrapped base64 in a diff, as Salt logs it for a renewed kubeconfig. The last
+        # line of such a key is too short to be recognized otherwise.
+        r"(?m)(?<!\S)(?P<kept>[+-] {2,})(?:[A-Za-z0-9+/=]{4})+$",
         # HTTP credentials outside of a header, but not "invalid bearer token", nor the argument
         # after a node or a profile with such a name.
         r"(?<![\w,./-])(?P<kept>(?i:bearer|basic)[ \t]+)"

@@ -205,6 +205,19 @@ def test_data_stays(value: object) -> None:
     assert sanitize_json(value) == value
 
 
+@pytest.mark.parametrize("last_line", [4, 40, 60, 76])
+def test_diff_of_a_renewed_kubeconfig_shows_no_line_of_its_keys(last_line: int) -> None:
+    """MetalK8s stores the key as bytes, which YAML wraps. A log may start at any of those lines."""
+    lines = ["     client-key-data: !!binary |"]
+    for sign in "-+":
+        body = [(encode(f"{sign}{number}") * 2)[:76] for number in range(3)]
+        lines += [f"{sign}      {text}" for text in (*body[:-1], body[-1][:last_line])]
+
+    shown = [*redact_lines(lines), *sanitize_json(lines), sanitize("\n".join(lines))]
+
+    assert [line for line in lines[1:] if line.split()[1] in " ".join(shown)] == []
+
+
 def test_public_key_stays_and_private_key_does_not() -> None:
     public = ["-----BEGIN PUBLIC KEY-----", encode("a"), encode("b"), "-----END PUBLIC KEY-----"]
     assert sanitize(sanitize("\n".join(public))) == "\\n".join(public)
@@ -219,6 +232,7 @@ def test_public_key_stays_and_private_key_does_not() -> None:
         "a://", "password: ", "\\", '"', "cookie ", "authorization", "tls.key", ":", " ", "basic ",
         "//a:", "//", "@", "a:", "a@", "https://a@", "('token', ", "token=", "token:\n", "\n ", "A" * 63 + " ",
         "aB" * 32 + "\\n", "BEGIN CERTIFICATE-----", "END PRIVATE KEY\n", "token,value", " -u a", "\t", "aB",
+        "+  ", "-  aB12",
     ],
 )  # fmt: skip
 def test_time_does_not_grow_with_the_square_of_the_length(piece: str) -> None:
