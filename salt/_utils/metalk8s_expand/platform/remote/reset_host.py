@@ -1511,10 +1511,19 @@ def remove_grains(host):
         host.changes.append("removed the grains metalk8s from " + GRAINS)
 
 
+def is_rocky(host: Host) -> bool:
+    return bool(re.search(r"^ID=\W?rocky\b", host.read("/etc/os-release"), re.M))
+
+
 def has_os_grains(host: Host) -> bool:
     """Return whether the grains pass Rocky Linux off as CentOS."""
-    is_rocky = re.search(r"^ID=\W?rocky\b", host.read("/etc/os-release"), re.M)
-    return bool(is_rocky) and OS_GRAINS[0] in host.read(GRAINS).splitlines()
+    return is_rocky(host) and OS_GRAINS[0] in host.read(GRAINS).splitlines()
+
+
+def needs_os_grains(host: Host) -> bool:
+    """Return whether the installed minion does not know this host's system."""
+    query = ("rpm", "--query", "--queryformat", "%{VERSION}", "salt-minion")
+    return is_rocky(host) and host.read_output(*query).startswith("3002")
 
 
 def remove_os_grains(host: Host) -> None:
@@ -1746,10 +1755,11 @@ def clear_salt_leftovers(host: Host) -> None:
         # test, Salt lets dnf erase whatever conflicts.
         for path in (REPOSITORY_VARIABLE, *host.glob(REPOSITORY_FILES)):
             delete_path(host, path)
-    if host.request["keeps_os_grains"] or not has_os_grains(host):
+    if host.request["keeps_os_grains"] or not (has_os_grains(host) or needs_os_grains(host)):
         return
     # Salt 3002 cannot install packages without those grains, so its minion must not be the one
     # that applies the new states. salt-ssh starts it again, and has it upgraded in the background.
+    # If the host was on during the upgrade to 134, MetalK8s has already deleted the grains.
     stop_service(host, "salt-minion")
     delete_path(host, GRAINS_CACHE)
     # The grains go last, so that a retry repeats the rest.

@@ -973,3 +973,34 @@ def test_another_node_is_not_cleared(blank: HostFiles) -> None:
 
     assert response["refused"]
     assert response["changes"] == []
+
+
+@pytest.mark.parametrize(
+    ("system", "version", "grains", "keeps_os_grains", "is_stopped"),
+    [
+        pytest.param("rocky", "3002.9", "", False, True, id="on during the upgrade"),
+        pytest.param("rocky", "3002.9", OLD_GRAINS, False, True, id="off during the upgrade"),
+        pytest.param("rocky", "3002.9", OLD_GRAINS, True, False, id="before the upgrade"),
+        pytest.param("rocky", "3006.27", "", False, False, id="new minion"),
+        pytest.param("rhel", "3002.9", "", False, False, id="known to Salt 3002"),
+    ],
+)
+@pytest.mark.parametrize("is_running", [True, False])
+def test_minion_that_cannot_upgrade_itself_is_left_to_salt_ssh(
+    blank: HostFiles, system, version, grains, keeps_os_grains, is_stopped, is_running
+) -> None:
+    files = {"/etc/os-release": f'ID="{system}"', "/etc/salt/grains": grains}
+    blank.write({**ROCKY, **files, reset_host.GRAINS_CACHE: "os: Rocky"})
+    outputs = {
+        "rpm --query --queryformat %{VERSION} salt-minion": (0, version),
+        "systemctl show": (0, f"ActiveState={'active' if is_running else 'inactive'}"),
+        "systemctl disable": (0, ""),
+    }
+    host = blank.host(outputs, mode="clear", keeps_os_grains=keeps_os_grains)
+
+    assert reset_host.handle_request(host)["failed"] == []
+
+    was_stopped = "systemctl disable --now salt-minion.service" in host.commands
+    assert was_stopped == (is_stopped and is_running)
+    assert blank.at(reset_host.GRAINS_CACHE).exists() != is_stopped
+    assert blank.at("/etc/salt/pki/minion/minion.pem").exists()
