@@ -62,7 +62,7 @@ Restart the kubelet if its files changed:
 Wait for the Node to be Ready:
   metalk8s_expand_host.ready:
     - name: {{ node.name }}
-    - done: test -n "$(ls -A /etc/kubernetes/manifests)"
+    - done: test -n "$(ls /etc/kubernetes/manifests)"
     - require:
       - metalk8s_expand_host: Restart the kubelet if its files changed
 {%- endif %}

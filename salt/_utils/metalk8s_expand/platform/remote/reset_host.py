@@ -661,12 +661,13 @@ def has_content(host, path, mounts):
     """Return whether a reset of a path would delete anything at or below it.
 
     Mounts do not count, nor do the empty directories that a reset may keep: mount points,
-    ``DATA_DIRECTORIES`` and those of packages. A newly created file system counts as empty.
+    ``DATA_DIRECTORIES`` and those of packages. A newly created file system counts as empty, and so
+    does a directory with only hidden entries, such as the kubelet package's .kubelet-keep.
     """
     if os.path.islink(path) or not os.path.isdir(path):
         return path not in mounts
     try:
-        entries = [os.path.join(path, name) for name in os.listdir(path)]
+        entries = [os.path.join(path, name) for name in os.listdir(path) if name[0] != "."]
     except OSError:
         return True
     entries = [entry for entry in entries if not is_empty_lost_and_found(entry, mounts)]

@@ -78,6 +78,8 @@ def test_setting_is_found(
         {"run/systemd/generator/swap.target.requires/a.swap": "SourcePath=/etc/fstab"},
         {**PERMISSIVE, "etc/selinux/config": "SELINUX=enforcing", "proc/cmdline": "enforcing=0"},
         {"etc/salt/minion": "master_port: 1", "etc/salt/minion.d/a.conf": "user: root"},
+        {"etc/salt/minion.d/.a.conf": "master_port: 1"},
+        {"etc/modprobe.d/.a.conf": "install overlay /bin/false"},
     ],
     ids=str,
 )

@@ -157,6 +157,12 @@ def test_empty_directory_is_not_a_leftover(make_host: Any, tmp_path: Path) -> No
     assert host_facts.find_leftovers(make_host({}, leftovers=["/etc/empty", "/etc/empty/*"])) == []
 
 
+def test_hidden_file_is_only_a_leftover_where_each_file_is_requested(make_host: Any) -> None:
+    files = {"/etc/manifests/.kubelet-keep": "", "/etc/net.d/.old.conf": ""}
+    host = make_host(files, leftovers=["/etc/manifests", "/etc/net.d/*"])
+    assert host_facts.gather_facts(host.request)["leftovers"] == ["/etc/net.d/.old.conf"]
+
+
 def test_architecture_of_another_machine(make_host: Any) -> None:
     assert (
         host_facts.get_architecture(make_host({}, sources={"architecture": "riscv64"})) == "riscv64"

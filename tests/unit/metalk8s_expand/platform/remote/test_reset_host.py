@@ -1004,3 +1004,11 @@ def test_minion_that_cannot_upgrade_itself_is_left_to_salt_ssh(
     assert was_stopped == (is_stopped and is_running)
     assert blank.at(reset_host.GRAINS_CACHE).exists() != is_stopped
     assert blank.at("/etc/salt/pki/minion/minion.pem").exists()
+
+
+def test_hidden_files_of_the_kubelet_package_are_no_traces(blank: HostFiles) -> None:
+    blank.write({f"{reset_host.MANIFESTS}/.kubelet-keep": "", "/var/lib/kubelet/.kubelet-keep": ""})
+    packages = {"rpm --query --all --list": (0, f"/etc/kubernetes\n{reset_host.MANIFESTS}")}
+
+    assert reset_host.handle_request(blank.host(packages, mode="look"))["traces"] == []
+    assert reset_host.handle_request(blank.host(packages))["refused"] == ""
