@@ -87,6 +87,26 @@ def test_harmless_setting_passes(tmp_path: Path, files: dict[str, str]) -> None:
     assert check(tmp_path, files) == []
 
 
+@pytest.mark.parametrize("is_listed", [False, True])
+@pytest.mark.parametrize(
+    ("files", "state", "code"),
+    [
+        ({}, "missing", "kernel-modules"),
+        ({}, None, "kernel-modules"),
+        ({MODPROBE: "install bridge /bin/false"}, "loadable", "kernel-modules-disabled"),
+    ],
+)
+def test_br_netfilter_is_only_required_for_the_sysctls_of_a_release(
+    tmp_path: Path, files: dict[str, str], state: str | None, code: str, is_listed: bool
+) -> None:
+    sysctls = {"net.bridge.bridge-nf-call-ip6tables": "1"} if is_listed else {}
+    profile = replace(hosts.METALK8S_PROFILE, requirements=replace(hosts.LISTS, sysctls=sysctls))
+    host = hosts.metalk8s({"modules|br_netfilter": state})
+    host = replace(host, cluster=replace(host.cluster, profiles={"2.0": profile}))
+
+    assert [finding.code for finding in check(tmp_path, files, host)] == [code] * is_listed
+
+
 @pytest.mark.parametrize("unit", ["file.swap", "swap.target"])
 def test_masked_swap_passes(tmp_path: Path, unit: str) -> None:
     write(tmp_path, SWAP_UNIT, "[Swap]")

@@ -28,7 +28,7 @@ KERNEL_ARCHITECTURES = {"amd64": "x86_64", "arm64": "aarch64"}
 # The host's Python only has to run the copy of the master's Salt that salt-ssh sends. That also
 # runs on the master's own Python, if it is older than this.
 MIN_PYTHON_VERSION = (3, 9)
-# The deployment loads these kernel modules.
+# The kernel modules that a deployment may need.
 MODULES = ("overlay", "br_netfilter", "nf_conntrack")
 # br_netfilter cannot be loaded without these.
 BRIDGE_MODULES = ("bridge", "stp", "llc")
@@ -345,7 +345,8 @@ def check_cgroups(host: CheckContext) -> CheckFailure | None:
 def check_kernel_modules(host: CheckContext) -> CheckFailure | None:
     """Check that each required kernel module is loaded, built in or loadable."""
     states = require_fact(host.facts.get("modules"), "modules")
-    missing = [name for name in MODULES if states.get(name) == "missing"]
+    modules = _list_required_modules(host.profile)
+    missing = [name for name in modules if states.get(name) == "missing"]
     if missing:
         return CheckFailure(
             f"no {', '.join(missing)}",
@@ -355,7 +356,7 @@ def check_kernel_modules(host: CheckContext) -> CheckFailure | None:
         )
     if failure := _check_module_bans(host, states):
         return failure
-    unknown = [name for name in MODULES if states.get(name) is None]
+    unknown = [name for name in modules if states.get(name) is None]
     if unknown:
         raise UnknownFactError(
             f"the host has no list of kernel modules, so the state of {', '.join(unknown)} is"
@@ -365,13 +366,20 @@ def check_kernel_modules(host: CheckContext) -> CheckFailure | None:
     return None
 
 
+def _list_required_modules(profile: HostProfile) -> list[str]:
+    """A deployment only loads br_netfilter to set its sysctls, which MetalK8s 132 has dropped."""
+    filters_bridges = any(key.startswith("net.bridge.") for key in _get_deployed_values(profile))
+    return [name for name in MODULES if filters_bridges or name != "br_netfilter"]
+
+
 def _check_module_bans(host: CheckContext, states: Mapping[str, str | None]) -> CheckFailure | None:
     """Report settings that disable a required module. It is a warning if only a reboot does."""
+    modules = _list_required_modules(host.profile)
     bans = []
     severity = Severity.WARNING
     for source, directive, module in require_fact(host.facts.get("module_bans"), "module_bans"):
         required = "br_netfilter" if module in BRIDGE_MODULES else module
-        if required not in MODULES or states.get(required) == "builtin":
+        if required not in modules or states.get(required) == "builtin":
             continue
         if directive in BOOT_ONLY_DIRECTIVES:
             # The other modules are loaded by name or as a dependency when they are needed.
