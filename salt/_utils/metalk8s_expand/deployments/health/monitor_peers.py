@@ -1,8 +1,8 @@
 """Read and edit the peers of node-problem-detector, which 133.0.12 to 133.0.14 list in a ConfigMap.
 
-A node that reaches fewer than half of them is tainted. MetalK8s's SLS lists every Node, so it
-cannot take one out before its host is wiped. A removal therefore turns their lines into comments,
-and runs that SLS at its end.
+A node that reaches fewer than half of them is reported as isolated, and since 133.0.13 tainted.
+MetalK8s's SLS lists every Node, so it cannot take one out before its host is wiped. A removal
+therefore turns their lines into comments, and runs that SLS at its end.
 """
 
 from __future__ import annotations
@@ -25,10 +25,12 @@ WITHDRAWN_PREFIX = "#leaving "
 PROPAGATION_S = 90.0
 
 
-def find_stale_entries(kube: Kube) -> list[str]:
-    """Return the peers that have no Node, or that a removal has withdrawn."""
+def find_stale_entries(kube: Kube) -> list[str] | None:
+    """Return the peers that have no Node, or that a removal has withdrawn. None without a list."""
     lines = _list_lines(_read(kube))
-    existing = {get_name(node) for node in kube.nodes()} if lines else set()
+    if not lines:
+        return None
+    existing = {get_name(node) for node in kube.nodes()}
     return [
         sanitize(name)
         for line in lines

@@ -61,21 +61,21 @@ class NodeList:
     description: str
     # The SLS that rewrites the object from the existing Nodes.
     sls: releases.Sls
-    # Returns the entries that belong to no existing Node.
-    find_stale_entries: Callable[[Kube, Settings], list[str]]
+    # Returns the entries that belong to no existing Node, or None if the cluster has no such list.
+    find_stale_entries: Callable[[Kube, Settings], list[str] | None]
 
 
-def find_stale_ingress_addresses(kube: Kube, settings: Settings) -> list[str]:
+def find_stale_ingress_addresses(kube: Kube, settings: Settings) -> list[str] | None:
     """Return the addresses in the control-plane ingress Service that belong to no master."""
-    # Skip the first external IP: users reach the ingress there, and it may be a virtual IP or that
-    # of a load balancer.
-    external_ips = _read_ingress_addresses(kube)[1:]
+    external_ips = _read_ingress_addresses(kube)
     if not external_ips:
-        return []
+        return None
     masters = kube.nodes(roles.format_label_key(roles.MASTER))
     addresses = collect_node_addresses(settings.nodes, masters)
     master_addresses = {address for master in masters for address in addresses[get_name(master)]}
-    return [address for address in external_ips if address not in master_addresses]
+    # Skip the first external IP: users reach the ingress there, and it may be a virtual IP or that
+    # of a load balancer.
+    return [address for address in external_ips[1:] if address not in master_addresses]
 
 
 NODE_LISTS = (
@@ -148,7 +148,9 @@ def plan_list_updates(
         entries = [name for name in leaving if node_list.role in (None, *leaving[name])]
         # A list that cannot be read must not prevent the removal of a node.
         with suppress(UnreachableError) if leaving else nullcontext():
-            entries += node_list.find_stale_entries(cluster.kube, settings)
+            stale = node_list.find_stale_entries(cluster.kube, settings)
+            # Since 133.0.15, the monitor's SLS still exists, but no longer writes a list.
+            entries = [] if stale is None else entries + stale
         if entries:
             updates[node_list.kind] = entries
     return updates

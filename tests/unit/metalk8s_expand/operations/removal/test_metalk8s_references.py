@@ -167,9 +167,15 @@ def test_nothing_is_run_without_metalk8s(cluster: Cluster, lists: NodeLists) -> 
     assert (cluster.remove("w-1")["retcode"], lists.started) == (0, [])
 
 
-def test_missing_objects_are_not_created(cluster: Cluster, lists: NodeLists) -> None:
+def test_missing_objects_are_neither_planned_nor_created(
+    cluster: Cluster, lists: NodeLists
+) -> None:
     cluster.kube.objects[SERVICES].clear()
     cluster.kube.objects[MONITORING].clear()
+
+    work = cluster.remove("cp-1", dry_run=True)["pending_work"]
+
+    assert work.keys().isdisjoint({"update-ingress", "update-problem-detector"})
     assert (cluster.remove("cp-1")["retcode"], lists.started) == (0, [])
 
 
