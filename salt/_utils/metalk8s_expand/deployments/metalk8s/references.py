@@ -9,6 +9,7 @@ depend on knowing which node was removed, so repeating an interrupted removal co
 from __future__ import annotations
 
 import logging
+import shlex
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
@@ -258,7 +259,9 @@ def _describe_stale_etcd_endpoints(
     """Return a note if API servers still have removed nodes in their ``--etcd-servers`` flag.
 
     The flag is not updated here. That would restart every API server, so the operator chooses the
-    time.
+    time. MetalK8s's orchestration for them is not suggested, because it also applies the proxy's
+    state. That restarts a proxy that we have reloaded, and with it the controller manager and the
+    scheduler, which lose their leases.
     """
     try:
         pods = cluster.kube.list_all(SYSTEM_PODS, {"labelSelector": "component=kube-apiserver"})
@@ -278,11 +281,18 @@ def _describe_stale_etcd_endpoints(
     if not servers:
         return []
     names = format_first_names(sorted(listed))
+    sls = releases.API_SERVERS.resolve(cluster.files.has_sls, version)
+    job = f"state.sls {sls} saltenv={saltenv.format_saltenv(version)}"
+    # A minion may not answer the master while its API server restarts.
+    commands = [
+        Command(f"salt --timeout=300 {shlex.quote(name)} {job}") for name in sorted(servers)
+    ]
     hint = Hint(
         f"the API servers of {format_first_names(servers)} still list the former address of"
-        f" {names} in --etcd-servers. They use the other members, and updating the flag restarts"
-        " them one after another. To update it, run: ",
-        _build_command(cluster, releases.API_SERVERS, version),
+        f" {names} in --etcd-servers, and use the other members. Updating one restarts it, and"
+        " renews its certificates if they are due. If it is the only one, the controller manager"
+        " and the scheduler restart too. To update them, run one at a time: ",
+        join_hints(commands),
     )
     return [to_problem(hint)]
 

@@ -47,7 +47,7 @@ CONTROL_PLANE_INGRESS = Sls("metalk8s.addons.nginx-ingress-control-plane.deploye
 NETWORK_PEERS = Sls("metalk8s.addons.node-problem-detector.deployed.wp-monitor")
 # These restart the API servers, so they are only suggested.
 CHANGE_INGRESS_ADDRESS = Sls("metalk8s.orchestrate.update-control-plane-ingress-ip")
-API_SERVERS = Sls("metalk8s.orchestrate.apiserver")
+API_SERVERS = Sls("metalk8s.kubernetes.apiserver.installed")
 
 # deploy_node applies these before the node's roles. They only affect the host.
 GRAINS = Sls("metalk8s.node.grains")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import threading
 from contextlib import ExitStack
 from typing import Any
@@ -278,25 +279,31 @@ def test_no_warning_if_another_node_has_taken_over_the_address(
 
 
 @pytest.mark.parametrize(
-    ("pod_node", "endpoint", "expected"),
+    ("endpoints", "expected"),
     [
-        ("boot", CP_1, [releases.API_SERVERS.names[0]]),
-        ("boot", CP_1 + "0", []),
-        pytest.param("cp-1", CP_1, [], id="mirror Pod of the removed node"),
+        ({"boot": CP_1, "cp-2": CP_1}, ["boot", "cp-2"]),
+        ({"boot": CP_1 + "0", "cp-2": CP_1}, ["cp-2"]),
+        pytest.param({"cp-1": CP_1}, [], id="mirror Pod of the removed node"),
     ],
 )
-def test_api_server_with_the_removed_etcd_endpoint_is_reported(
-    cluster: Cluster, lists: NodeLists, pod_node: str, endpoint: str, expected: list[str]
+def test_each_api_server_with_the_removed_etcd_endpoint_gets_its_own_command(
+    cluster: Cluster, lists: NodeLists, endpoints: dict[str, str], expected: list[str]
 ) -> None:
-    flag = f"--etcd-servers=https://{BOOT}:2379,https://{endpoint}:2379"
-    metadata = {
-        "name": f"kube-apiserver-{pod_node}",
-        "namespace": "kube-system",
-        "labels": {"component": "kube-apiserver"},
-        "annotations": {"kubernetes.io/config.mirror": "hash"},
-    }
-    pod = {"metadata": metadata, "spec": {"containers": [{"command": ["kube-apiserver", flag]}]}}
-    cluster.kube.put_pod(pod, pod_node)
+    for name, endpoint in endpoints.items():
+        flag = f"--etcd-servers=https://{BOOT}:2379,https://{endpoint}:2379"
+        metadata = {
+            "name": f"kube-apiserver-{name}",
+            "namespace": "kube-system",
+            "labels": {"component": "kube-apiserver"},
+            "annotations": {"kubernetes.io/config.mirror": "hash"},
+        }
+        spec = {"containers": [{"command": ["kube-apiserver", flag]}]}
+        cluster.kube.put_pod({"metadata": metadata, "spec": spec}, name)
 
-    assert suggested(cluster.remove("cp-1")["notes"]) == expected
-    assert releases.API_SERVERS.names[0] not in dict(lists.started)
+    notes = cluster.remove("cp-1")["notes"]
+
+    # MetalK8s's orchestration would also restart the proxies, on every master.
+    assert suggested(notes) == []
+    command = rf"(\S+) state.sls metalk8s.kubernetes.apiserver.installed saltenv={SALTENV}"
+    assert re.findall(command, " ".join(notes)) == expected
+    assert lists.started == [(INGRESS, SALTENV), (PEERS, SALTENV)]
