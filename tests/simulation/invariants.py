@@ -404,7 +404,8 @@ def lets_prepared_hosts_wait(cluster, outcome, trusted):
     """``trusted`` has those that an interrupted run had left trusted before the command."""
     if outcome.result is None or _has_fault(outcome, world.LOCK_LOST):
         return
-    excused = set(trusted)
+    # With a Node, a host's window has begun.
+    excused = {*trusted, *(each.node for each in outcome.events if each.kind == "node created")}
     if outcome.function == "prepare" and outcome.is_run and outcome.exit_code == 0:
         excused.difference_update(outcome.report["prepared"])
     for name in goals.list_trusted_prepared_hosts(cluster) - excused:
