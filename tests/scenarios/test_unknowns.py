@@ -252,7 +252,7 @@ class Monitor:
     def __init__(self, cluster):
         self._cluster = cluster
         self.was_isolated = False
-        cluster.master.write_sls(releases.NETWORK_PEERS.names[0])
+        cluster.master.write_sls(releases.NETWORK_PEERS.name)
         self.render()
         self._history = [(0.0, self.peers)]
         cluster.on_tick = self.check

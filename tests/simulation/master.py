@@ -68,7 +68,7 @@ class Master:
         _write(self.tree / proxies.TEMPLATE, "")
         _write(self.tree / "metalk8s/versions.json", json.dumps(VERSIONS))
         for sls in (releases.KUBELET_PACKAGES, releases.SYSTEM_SETTINGS, releases.IMAGE_MACRO):
-            self.write_sls(sls.names[0])
+            self.write_sls(sls.name)
         module = (IMITATION / "_modules/metalk8s.py").read_text()
         _write(directory / "ext/modules/metalk8s.py", module)
         _write(directory / "pillar/top.sls", json.dumps({"base": {"*": ["cluster"]}}))

@@ -13,13 +13,10 @@ from metalk8s_expand.deployments.metalk8s import releases
 LIBRARY = Path(metalk8s_expand.__file__).parent
 PACKAGE = LIBRARY / "deployments" / "metalk8s"
 RELEASE_NAMES = (
-    *releases.REMOTE_WRAPPERS,
-    *releases.LOCAL_WRAPPERS,
     *(
-        name
+        sls.name
         for sls in (*vars(releases).values(), *releases.OPTIONAL_ROLES.values())
         if isinstance(sls, releases.Sls)
-        for name in sls.names
     ),
     *releases.NETWORK_CONDITIONS,
     releases.NETWORK_TAINT,

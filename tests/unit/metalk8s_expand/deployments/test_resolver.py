@@ -1,4 +1,4 @@
-"""The deployment and the names of its states follow from the files of a saltenv."""
+"""The deployment follows from the files of a saltenv."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ import pytest
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments.detection import RENEWAL
 from metalk8s_expand.deployments.metalk8s.deployment import MetalK8s
-from metalk8s_expand.deployments.metalk8s.releases import Sls
 from metalk8s_expand.deployments.resolver import resolve_deployment
 from metalk8s_expand.deployments.standalone.deployment import Standalone
 from metalk8s_expand.platform.errors import UnreachableError
@@ -72,14 +71,3 @@ def test_failing_file_server_is_not_taken_for_standalone(tmp_path, server):
     with pytest.raises(UnreachableError) as caught:
         resolve_deployment(serve(tmp_path), VERSION)
     assert caught.value.code == "file-server-unreadable"
-
-
-@pytest.mark.parametrize(
-    ("names", "expected"),
-    [(("old",), "old"), (("new",), "new"), (("old", "new"), "new"), ((), "old")],
-)
-def test_renamed_state_has_the_name_in_the_saltenv(tmp_path, names, expected):
-    has_sls = serve(tmp_path, *names).files.has_sls
-    sls = Sls("new", "old")
-    assert sls.resolve(has_sls, VERSION) == expected
-    assert sls.exists(has_sls, VERSION) == bool(names)

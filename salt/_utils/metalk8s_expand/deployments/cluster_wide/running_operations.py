@@ -149,7 +149,7 @@ def _identify_operation(runner: RunnerProcess) -> str | None:
         for sls in SLS_SEPARATORS.split(" ".join(words)):
             if (
                 sls.startswith(releases.ORCHESTRATION_PREFIXES)
-                and sls not in releases.BACKUP_REPLICATION.names
+                and sls != releases.BACKUP_REPLICATION.name
             ):
                 return sls
     if not runner.is_forked_orchestration:

@@ -16,9 +16,12 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments import detection
 from metalk8s_expand.deployments.interface.traits import Adjustment, AdjustmentState, SaltenvData
 from metalk8s_expand.deployments.metalk8s.adjustments.inspection import (
-    SAMPLE_NAME,
     Inspection,
     inspect_deployment,
+)
+from metalk8s_expand.deployments.metalk8s.adjustments.known_states import (
+    SAMPLE_ADDRESS,
+    SAMPLE_NAME,
 )
 from metalk8s_expand.deployments.metalk8s.releases import is_known_release
 from metalk8s_expand.platform.child_process import ChildCall
@@ -35,7 +38,6 @@ TIMEOUT_S = 20
 
 # A node with these roles needs every adjustment. The sample is never contacted.
 SAMPLE_ROLES = (roles.MASTER, roles.ETCD, roles.INFRA)
-SAMPLE_ADDRESS = "192.0.2.1"
 
 
 class SaltenvInspector:

@@ -275,7 +275,7 @@ class MetalK8s(Deployment):
         return f"{registry}/{saltenv}/metalk8s-utils:{version}"
 
     def describe_renewal(self, cluster: ClusterContext, version: str) -> Renewal:
-        sls = releases.RENEW_CERTS.resolve(cluster.files.has_sls, version)
+        sls = releases.RENEW_CERTS.name
         command = Command(f"salt-run state.orchestrate {sls} saltenv={format_saltenv(version)}")
 
         def build_command(node: str, path: str) -> Command:

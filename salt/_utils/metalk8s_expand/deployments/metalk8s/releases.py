@@ -1,40 +1,37 @@
-"""The MetalK8s releases, and the names that can differ between them.
+"""The MetalK8s releases, and the names of their SLS, conditions and annotations.
 
-If a release renames one of these SLS or conditions, add the new name in front of the old one. The
-name is selected by what a saltenv or a Node has, never by version, so unlisted releases work too.
+What a release has is found in its saltenv or on its Nodes, never by its version, so later releases
+work too.
 
 Some names are elsewhere. ``deploy_node`` is the entry point of every deployment, and is in
-``platform/salt/saltenv.py``. The states inside it are recognized by the functions that they call,
-not by their IDs: see ``adjustments/rules.py``. The SLS that rewrites the master's kubeconfig is in
-``platform/kubernetes/diagnosis.py``, which suggests it only if the saltenv has it.
+``platform/salt/saltenv.py``. The states inside it are in ``adjustments/known_states.py``. The SLS
+that rewrites the master's kubeconfig is in ``platform/kubernetes/diagnosis.py``, which suggests it
+only if the saltenv has it.
 """
 
 from __future__ import annotations
 
 import re
+from typing import NamedTuple
 
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.platform.salt.saltenv import SlsLookup, format_saltenv
 
 
-class Sls:
-    """One of MetalK8s's SLS, under all the names that it has had, the newest first."""
+class Sls(NamedTuple):
+    """One of MetalK8s's SLS. No release has renamed one, but some lack one."""
 
-    def __init__(self, *names: str) -> None:
-        self.names = names
+    name: str
 
     def resolve(self, has_sls: SlsLookup, version: str) -> str:
-        """Return its name in this version, or its oldest name if that version lacks it."""
-        *newer, oldest = self.names
-        return next((name for name in newer if has_sls(name, format_saltenv(version))), oldest)
+        return self.name
 
     def exists(self, has_sls: SlsLookup, version: str) -> bool:
-        return has_sls(self.resolve(has_sls, version), format_saltenv(version))
+        return has_sls(self.name, format_saltenv(version))
 
 
 # A running SLS with one of these prefixes, such as an upgrade, conflicts with a run.
 ORCHESTRATION_PREFIXES = ("metalk8s.orchestrate.",)
-ETCD_ROLE = Sls("metalk8s.roles.etcd")
 # A saltenv supports one of these roles only if it has the role's SLS.
 OPTIONAL_ROLES = {roles.REGISTRY: Sls("metalk8s.roles.registry")}
 API_PROXY = Sls("metalk8s.kubernetes.apiserver-proxy")
@@ -49,10 +46,6 @@ NETWORK_PEERS = Sls("metalk8s.addons.node-problem-detector.deployed.wp-monitor")
 CHANGE_INGRESS_ADDRESS = Sls("metalk8s.orchestrate.update-control-plane-ingress-ip")
 API_SERVERS = Sls("metalk8s.kubernetes.apiserver.installed")
 
-# deploy_node applies these before the node's roles. They only affect the host.
-GRAINS = Sls("metalk8s.node.grains")
-MINION_ROLE = Sls("metalk8s.roles.minion")
-MINION_CONFIGURATION = Sls("metalk8s.salt.minion.configured")
 # Before 134, this passes Rocky Linux off as CentOS.
 ROCKY_GRAINS = Sls("metalk8s.node.rocky-linux-grains")
 # These install software, but neither start the kubelet nor request certificates. The second needs
@@ -63,10 +56,6 @@ M2CRYPTO = Sls("metalk8s.internal.m2crypto")
 KUBECTL = Sls("metalk8s.kubectl.installed")
 # This has the Jinja macro that names an image.
 IMAGE_MACRO = Sls("metalk8s.repo.macro")
-
-# State functions that only call another function: on minions, and locally.
-REMOTE_WRAPPERS = ("metalk8s.saltutil_cmd",)
-LOCAL_WRAPPERS = ("metalk8s.module_run",)
 
 # node-problem-detector's condition for a broken Pod network. It was renamed in 133.0.15.
 NETWORK_CONDITIONS = ("PodNetworkUnavailable", "WorkloadPlaneNetworkUnavailable")

@@ -300,7 +300,7 @@ def test_record_of_an_earlier_node_of_the_same_name_is_ignored(cluster):
 
 
 def test_ingress_forgets_a_master_that_fails_its_verification(cluster, patches):
-    ingress = releases.CONTROL_PLANE_INGRESS.names[0]
+    ingress = releases.CONTROL_PLANE_INGRESS.name
     cluster.master.write_sls(ingress)
     addresses = ["192.0.2.1", cluster.pillar["nodes"]["w-1"]["address"]]
     collection, _, name = references.INGRESS_SERVICE.rpartition("/")

@@ -255,6 +255,7 @@ def test_deploy_node_does_everything_without_adjustments(site):
         ("[metalk8s.roles.minion]", "[metalk8s.roles.minion]\n    - pillar: {key: secret}"),
         ("[metalk8s.roles.minion]", "[metalk8s.roles.minion]\n    - use_in: [Set grains]"),
         ("metalk8s.salt.minion.configured", "metalk8s.renamed"),
+        ("\nAccept key:", "\nOnly for a new minion: test.nop\nAccept key:"),
     ],
 )
 def test_unrecognized_tree_is_not_prepared(site, old, new):

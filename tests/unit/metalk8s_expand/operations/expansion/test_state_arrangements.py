@@ -1,4 +1,4 @@
-"""The plan's adjustments follow from what the states do, however an SLS arranges them."""
+"""Only states that match the table are adjusted. The plan warns about what the others may do."""
 
 from __future__ import annotations
 
@@ -8,214 +8,113 @@ from tests.results import read_deployment
 
 pytestmark = pytest.mark.heavy
 
-HEADER = """
-{% set node = pillar.orchestrate.node_name %}
-{% set address = salt.saltutil.runner("mine.get", tgt=node, fun="control_plane_ip")[node] %}
-"""
-KILL = "salt.function: [name: ps.pkill, tgt: boot, kwarg: {pattern: kube-controller-manager}]"
-RESTART = "metalk8s_kubernetes.rollout_restart"
-COREDNS = "name: coredns, namespace: kube-system"
-ADD = 'metalk8s_etcd.member_present: [name: {{ node }}, peer_urls: ["https://{{ address }}:2380"]]'
-CHECK = "metalk8s_etcd.check_etcd_health"
-NESTED = "salt.runner: [name: state.orchestrate, mods: metalk8s.orchestrate.inner]"
-# Rendering is slow, so each table is rendered as one SLS, with its keys as the state IDs.
-KILLS = {
-    "keyword": KILL,
-    "positional": "salt.function: [name: ps.pkill, tgt: boot, arg: [kube-controller-manager]]",
-    "wrapper": KILL.replace("salt.function", "metalk8s.saltutil_cmd"),
-    "long form": KILL.replace("salt.function: [", "salt: [function, retry: {attempts: 2}, "),
-    "ps.pkill": KILL.replace("name: ps.pkill", "require_in: [last]"),
-    "nested": NESTED,
-    "alias": NESTED.replace("state.orchestrate", "state.sls"),
+DEPLOYMENT = "metalk8s.orchestrate.deploy_node"
+REGISTRATION = "metalk8s.orchestrate.register_etcd"
+KILL = "Kill kube-controller-manager on all master nodes"
+ALL = {
+    "skipped": [KILL],
+    "deferred": ["Restart CoreDNS pods"],
+    "etcd_join": "learner",
+    "skipped_uncordon": ["Uncordon the node"],
 }
-RESTARTS = {
-    "new syntax": f"module.run: [{RESTART}: [{COREDNS}, kind: Deployment]]",
-    "old syntax": f"module.run: [name: {RESTART}, m_{COREDNS}]",
-    "retried": f"metalk8s.module_run: [{RESTART}: [{COREDNS}], attempts: 3]",
-    "on a minion": f"salt.function: [name: {RESTART}, tgt: boot, kwarg: {{{COREDNS}}}]",
-}
-UNRELATED = {
-    "last": "cmd.run: [require: [keyword, Wait for CoreDNS], onchanges_any: [salt: ps.*]]",
-    "Wait for CoreDNS": "test.nop: [use: [cmd: last]]",
-    "ports": "salt.function: [name: metalk8s_checks.node, arg: [kube-controller-manager]]",
-    "other process": KILL.replace("kube-controller-manager", "nginx"),
-    "other Deployment": RESTARTS["new syntax"].replace("coredns", "dex"),
-}
-UNKNOWN = {
-    "other signal": KILL.replace("{pattern", "{signal: 1, pattern"),
-    "second module": f"{KILL}\n  cmd.run: [name: reboot]",
-    "second name": KILL.replace("name: ps.pkill", "names: [ps.pkill, system.reboot]"),
-    "second function": f"module.run: [{RESTART}: [{COREDNS}], system.reboot: []]",
-    "other kind": RESTARTS["new syntax"].replace("Deployment", "DaemonSet"),
-    "checked": KILL.replace("tgt: boot", "check_cmd: [./has-restarted]"),
-    "lends": KILL.replace("tgt: boot", "use_in: [salt: borrows]"),
-    "is used": KILL,
-    "borrows": "salt.function: [name: test.ping, use: [salt: is used]]",
-    "extended": KILL,
-    "extend": "extended: {salt: [kwarg: {pattern: kubelet}]}",
-}
+NO_KILL, NO_DNS, NO_UNCORDON = {"skipped": []}, {"deferred": []}, {"skipped_uncordon": []}
+VOTER = {"etcd_join": "voter"}
+PATTERN = "{pattern: kube-controller-manager}"
+NESTED = "salt.runner: [name: state.orchestrate, mods: [inner]]"
 
 
-def write_states(metalk8s, sls, states):
-    body = "".join(f"{state_id}:\n  {state}\n" for state_id, state in states.items())
-    metalk8s.master.write_sls(f"metalk8s.orchestrate.{sls}", HEADER + body)
-
-
-def plan_node(metalk8s, name, states, inner=None):
-    """Return the node's adjustments, and how many more warnings than usual the plan has."""
-    metalk8s.declare(name)
-    usual_warnings = metalk8s.plan()["warnings"]
-    write_states(metalk8s, "deploy_node", states)
-    write_states(metalk8s, "inner", inner or {})
+def plan_with(metalk8s, *edits, inner=""):
+    """Return the adjustments that the edits have changed, and how many warnings they have added."""
+    metalk8s.install("cp-2", "master", "etcd")
+    metalk8s.declare("cp-1")
+    address = metalk8s.addresses["cp-1"]
+    metalk8s.pillar["nodes"]["cp-1"] = {"roles": ["master", "etcd", "infra"], "address": address}
+    usual = metalk8s.plan()
+    assert read_deployment(usual, "cp-1")["adjustments"] == ALL
+    for edit in edits:
+        metalk8s.master.edit_sls(*edit)
+    if inner:
+        metalk8s.master.write_sls("inner", inner)
     plan = metalk8s.plan()
-    return read_deployment(plan, name)["adjustments"], len(plan["warnings"]) - len(usual_warnings)
+    adjustments = read_deployment(plan, "cp-1")["adjustments"]
+    changed = {key: value for key, value in adjustments.items() if value != ALL[key]}
+    return changed, len(plan["warnings"]) - len(usual["warnings"])
 
 
-def test_every_spelling_is_adjusted_without_a_warning(metalk8s):
-    states = KILLS | RESTARTS | UNRELATED
-
-    adjustments, warnings = plan_node(metalk8s, "infra-1", states, {"kill": KILL})
-
-    assert adjustments == {
-        "skipped": list(KILLS),
-        "deferred": list(RESTARTS),
-        "etcd_join": None,
-        "skipped_uncordon": [],
-    }
-    assert warnings == 0
-
-
-def test_states_that_do_something_else_run_with_a_warning(metalk8s):
-    adjustments, warnings = plan_node(metalk8s, "infra-1", UNKNOWN)
-
-    assert adjustments == {"skipped": [], "deferred": [], "etcd_join": None, "skipped_uncordon": []}
-    assert warnings == 2
-
-
-def apply_object(kind, name, namespace="kube-system"):
-    metadata = f"{{name: {name}, namespace: {namespace}}}"
-    data = "{script: 'uncordon, etcdctl, CoreDNS and kube-controller-manager'}"
-    manifest = f"{{kind: {kind}, metadata: {metadata}, data: {data}}}"
-    return f"metalk8s_kubernetes.object_present: [manifest: {manifest}]"
-
-
-def patch_object(kind, name, patch):
-    return f"metalk8s_kubernetes.object_updated: [kind: {kind}, name: {name}, patch: {patch}]"
-
-
-def test_objects_of_other_components_cause_no_warning(metalk8s):
-    states = {
-        "Mention CoreDNS": apply_object("ConfigMap", "scripts"),
-        "other kind": apply_object("ServiceMonitor", "kube-controller-manager"),
-        "other namespace": apply_object("ConfigMap", "coredns-dashboard", "monitoring"),
-        "module": "module.run: [metalk8s_kubernetes.update_object: [kind: Secret, name: coredns]]",
-        "file": "metalk8s_kubernetes.object_present: [name: salt://a.j2, defaults: {b: coredns}]",
-        "annotation": patch_object("Node", "a", "{metadata: {annotations: {next: uncordon}}}"),
-        "cordon": "cmd.run: [name: ./set unschedulable=true]",
-        "nested": NESTED,
-        "add": ADD,
-    }
-    inner = {"scripts": apply_object("ConfigMap", "scripts"), "command": "cmd.run: []"}
-
-    adjustments, warnings = plan_node(metalk8s, "cp-1", states, inner)
-
-    assert (adjustments["etcd_join"], warnings) == ("learner", 0)
+def add_state(state):
+    return DEPLOYMENT, f"\n{KILL}:\n", f"\nAdded:\n  {state}\n{KILL}:\n"
 
 
 @pytest.mark.parametrize(
-    "state",
+    ("old", "new", "changed", "warnings"),
     [
-        apply_object("Deployment", "coredns"),
-        "metalk8s_kubernetes.object_absent: [kind: Pod, name: kube-controller-manager-boot]",
-        "metalk8s_kubernetes.object_present: [name: salt://coredns-deployment.yaml.j2]",
-        patch_object("Node", "a", "{spec: {unschedulable: false}}"),
-    ],
-    ids=["Deployment", "Pod", "file", "Node"],
-)
-def test_object_of_a_protected_component_causes_a_warning(metalk8s, state):
-    assert plan_node(metalk8s, "w-1", {"change": state})[1] == 1
-
-
-def test_included_state_is_adjusted_under_each_nodes_own_id(metalk8s):
-    metalk8s.declare("w-1", "w-2")
-    metalk8s.master.write_sls("metalk8s.orchestrate.deploy_node", "include: [.inner]")
-    write_states(metalk8s, "inner", {"Finish {{ node }}": KILL})
-
-    assert metalk8s.expand()["retcode"] == 0
-
-    assert [job.no_ops for job in metalk8s.deployments] == [("Finish w-1",), ("Finish w-2",)]
-
-
-CHECKS = {
-    "before": f"module.run: [name: {CHECK}]",
-    "add": ADD,
-    "after": f"module.run: [{CHECK}: [minion_id: a], retry: {{attempts: 31}}]",
-    "wrapped": f"metalk8s.module_run: [{CHECK}: [], attempts: 31]",
-    "loop": f"loop.until_no_eval: [name: {CHECK}, expected: healthy]",
-    "mine": "salt.function: [name: mine.update, tgt: '*']",
-}
-
-
-@pytest.mark.parametrize(
-    ("states", "inner"),
-    [({"join": NESTED}, CHECKS), ({"join": NESTED}, {"add": ADD}), (CHECKS, {})],
-    ids=["more checks", "no check", "inline"],
-)
-def test_registration_that_only_ensures_the_member_gets_a_learner(metalk8s, states, inner):
-    adjustments, warnings = plan_node(metalk8s, "cp-1", states, inner)
-
-    assert (adjustments["etcd_join"], warnings) == ("learner", 0)
-
-
-@pytest.mark.parametrize(
-    "inner",
-    [
-        {"add": ADD.replace("2380", "2390")},
-        {"add": ADD.replace("name:", "learner: true, name:")},
-        {"add": "module.run: [metalk8s_etcd.add_etcd_node: []]"},
-        {"add": ADD, "script": "cmd.run: []"},
-        {"add": ADD, "again": NESTED},
-        {"add": "{{ pillar.missing.key }}"},
-    ],
-    ids=["other URL", "new argument", "unconditional", "script", "recursive", "no render"],
-)
-def test_unknown_registration_adds_a_voter_and_keeps_other_adjustments(metalk8s, inner):
-    metalk8s.install("cp-2", "master", "etcd")
-    adjustments, warnings = plan_node(metalk8s, "cp-1", {"join etcd": NESTED, "kill": KILL}, inner)
-
-    assert adjustments == {
-        "skipped": ["kill"],
-        "deferred": [],
-        "etcd_join": "voter",
-        "skipped_uncordon": [],
-    }
-    assert warnings >= 1
-
-
-def test_health_check_before_etcd_is_installed_rules_out_a_learner(metalk8s):
-    metalk8s.install("cp-2", "master", "etcd")
-    install = "salt.state: [sls: [metalk8s.roles.etcd]]"
-    states = {"check": CHECKS["before"], "install": install, "add": ADD}
-
-    adjustments, warnings = plan_node(metalk8s, "cp-1", states)
-
-    assert (adjustments["etcd_join"], warnings) == ("voter", 1)
-
-
-@pytest.mark.parametrize(
-    ("state", "is_skipped"),
-    [
-        ("metalk8s_cordon.node_uncordoned: [name: NODE]", True),
-        ("module.run: [metalk8s_kubernetes.uncordon_node: [NODE]]", True),
-        ("metalk8s_cordon.node_uncordoned: [name: boot]", False),
-        ("cmd.run: [name: kubectl uncordon NODE]", False),
+        (KILL, "Renamed", NO_KILL, 1),
+        (PATTERN, "{pattern: kube-controller-manager, signal: 1}", NO_KILL, 1),
+        (PATTERN, PATTERN + "\n    - names: [ps.pkill, system.reboot]", NO_KILL, 1),
+        (PATTERN, PATTERN + "\n    - check_cmd: [./has-restarted]", NO_KILL, 1),
+        (PATTERN, PATTERN + "\n    - use_in: [salt: Refresh the mine]", NO_KILL, 1),
+        (f"\n{KILL}:", f"\n{KILL}:\n  cmd.run: [name: reboot]", NO_KILL, 1),
+        (f"\n{KILL}:", f"\nextend: {{{KILL}: {{salt: [kwarg: x]}}}}\n{KILL}:", NO_KILL, 1),
+        # The second warning says that the restart comes before the uncordon.
+        ("kind: Deployment", "kind: DaemonSet", NO_DNS, 2),
+        ("kind: Deployment", "kind: Deployment\n    - system.reboot: []", NO_DNS, 2),
+        ("uncordoned:\n    - name: {{ node }}", "uncordoned:\n    - name: boot", NO_UNCORDON, 1),
+        ("[metalk8s.orchestrate.register_etcd]", "[metalk8s.other]", VOTER, 1),
+        (PATTERN, PATTERN + "\n    - retry: {attempts: 2}\n    - timeout: 5", {}, 0),
     ],
 )
-def test_uncordon_is_skipped_or_runs_with_a_warning(metalk8s, state, is_skipped):
-    states = {"release": state.replace("NODE", "{{ pillar.orchestrate.node_name }}")}
+def test_state_that_differs_from_its_row_runs_with_a_warning(metalk8s, old, new, changed, warnings):
+    assert plan_with(metalk8s, (DEPLOYMENT, old, new)) == (changed, warnings)
 
-    adjustments, warnings = plan_node(metalk8s, "w-1", states)
 
-    assert (adjustments["skipped_uncordon"], warnings) == (
-        (["release"], 0) if is_skipped else ([], 1)
-    )
+@pytest.mark.parametrize(
+    ("state", "changed", "warnings"),
+    [
+        (f"cmd.run: [name: 'true', require: [{KILL}, Uncordon the node]]", {}, 0),
+        ("cmd.run: [name: pkill kube-controller-manager]", {}, 1),
+        ("metalk8s_kubernetes.object_absent: [kind: Deployment, name: coredns]", {}, 2),
+        ("cmd.run: [name: kubectl uncordon boot]", NO_UNCORDON, 1),
+        ("metalk8s_kubernetes.object_updated: [patch: {unschedulable: false}]", NO_UNCORDON, 1),
+        ("module.run: [metalk8s_etcd.check_etcd_health: []]", VOTER, 1),
+        (f"salt.function: [use: [salt: {KILL}]]", NO_KILL | NO_DNS | NO_UNCORDON | VOTER, 4),
+    ],
+)
+def test_added_state_causes_a_warning_if_it_may_disrupt(metalk8s, state, changed, warnings):
+    assert plan_with(metalk8s, add_state(state)) == (changed, warnings)
+
+
+@pytest.mark.parametrize(
+    ("inner", "changed", "warnings"),
+    [
+        ("a: cmd.run", {}, 0),
+        ("etcdctl member add: cmd.run", VOTER, 1),
+        (f"a: {{{NESTED}}}", NO_UNCORDON | VOTER, 4),
+    ],
+)
+def test_added_orchestration_is_judged_by_its_source(metalk8s, inner, changed, warnings):
+    assert plan_with(metalk8s, add_state(NESTED), inner=inner) == (changed, warnings)
+
+
+@pytest.mark.parametrize(
+    "new",
+    [
+        "    - learner: true\n    - peer_urls:",
+        "    - order: 1\nAdded:\n  cmd.run:\n    - env:",
+        "{{ pillar.missing.key }}",
+    ],
+    ids=["new argument", "script", "no render"],
+)
+def test_unknown_registration_adds_a_voter_and_keeps_other_adjustments(metalk8s, new):
+    assert plan_with(metalk8s, (REGISTRATION, "    - peer_urls:", new)) == (VOTER, 1)
+
+
+def test_registration_of_releases_before_134_gets_a_learner(metalk8s):
+    wrapper = (REGISTRATION, "module.run:", "metalk8s.module_run:\n    - attempts: 31")
+
+    assert plan_with(metalk8s, wrapper) == ({}, 0)
+
+
+def test_state_is_not_adjusted_if_it_differs_for_a_minion_that_is_up(metalk8s):
+    signal = '\n    {{ "- signal: 1" if salt.saltutil.runner("manage.up") }}'
+
+    assert plan_with(metalk8s, (DEPLOYMENT, PATTERN, PATTERN + signal)) == (NO_KILL, 1)

@@ -27,8 +27,8 @@ from tests.simulation.removal import ADDRESSES, create_cluster
 pytestmark = pytest.mark.heavy
 
 SALTENV = Cluster.saltenv
-INGRESS = releases.CONTROL_PLANE_INGRESS.names[0]
-PEERS = releases.NETWORK_PEERS.names[0]
+INGRESS = releases.CONTROL_PLANE_INGRESS.name
+PEERS = releases.NETWORK_PEERS.name
 SERVICES, _, SERVICE = references.INGRESS_SERVICE.rpartition("/")
 MONITORING = CONFIG_MAPS.format("metalk8s-monitoring")
 BOOT, CP_1, CP_2 = (ADDRESSES[name] for name in ("boot", "cp-1", "cp-2"))
@@ -258,7 +258,7 @@ def test_unreadable_service_needs_consent_and_prevents_no_other_update(
 
 @pytest.mark.parametrize(
     ("listed", "expected"),
-    [((CP_1, BOOT, CP_2), [releases.CHANGE_INGRESS_ADDRESS.names[0]]), ((BOOT, CP_1, CP_2), [])],
+    [((CP_1, BOOT, CP_2), [releases.CHANGE_INGRESS_ADDRESS.name]), ((BOOT, CP_1, CP_2), [])],
 )
 def test_ingress_address_is_only_given_up_with_consent(
     cluster: Cluster, lists: NodeLists, listed: tuple[str, ...], expected: list[str]

@@ -1,7 +1,8 @@
 """Adjustments: changes to how MetalK8s's ``deploy_node`` runs, which protect the running cluster.
 
-This package decides which states a run skips or postpones, and whether it adds a learner first.
-MetalK8s's states change between releases, so start at ``inspection``, which renders the SLS.
-``state_calls`` reduces its states to the functions that they call. From those, ``rules`` picks the
-states to adjust, and ``host_states`` the ones that a preparation can run.
+A run skips the kill of the controller managers, restarts CoreDNS once at its end, uncordons a node
+only once it is verified, and adds an etcd member as a learner first. It can also prepare a host.
+
+``known_states`` is the table of the states concerned. ``inspection`` renders the SLS and compares
+it with that table, and ``host_states`` picks the states that a preparation can run.
 """

@@ -1,36 +1,32 @@
 """Render MetalK8s's ``deploy_node`` SLS to decide which of its disruptions a run can avoid.
 
-The possible adjustments are to skip the states that kill the controller managers and uncordon the
-node, to postpone the restart of CoreDNS, to add the etcd member as a learner first, and to prepare
-the host beforehand.
+Only the states in ``known_states`` are adjusted. Any other state that mentions the subject of an
+adjustment may cause that disruption, and the plan warns about it.
 """
 
 from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
-from typing import Any
 
 from metalk8s_expand.cluster import coredns
 from metalk8s_expand.cluster.config.settings import PILLAR, Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.etcd import quorum
-from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url
-from metalk8s_expand.cluster.nodes import health, roles
+from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url, format_peer_url
+from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.deployment import AdjustmentPlan
 from metalk8s_expand.deployments.interface.traits import Adjustments, EtcdJoin, PreparationStates
 from metalk8s_expand.deployments.metalk8s import releases
-from metalk8s_expand.deployments.metalk8s.adjustments import host_states, rules, state_calls
-from metalk8s_expand.deployments.metalk8s.adjustments.state_calls import Call, States
+from metalk8s_expand.deployments.metalk8s.adjustments import host_states, known_states
+from metalk8s_expand.deployments.metalk8s.adjustments.images import ClusterImages
+from metalk8s_expand.deployments.metalk8s.adjustments.known_states import REGISTER, find_unknown
+from metalk8s_expand.deployments.metalk8s.adjustments.state_calls import States, list_declarations
 from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
-from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE, get_name
 from metalk8s_expand.platform.messages import Command, Hint, Problem, to_problem
 from metalk8s_expand.platform.salt import saltenv
 from metalk8s_expand.platform.salt.file_server import FileServer
@@ -44,23 +40,24 @@ SETTING_IS_OFF = f"{PILLAR}:adjust_deployment is false"
 MAY_NOT_RESTART_DNS = f"the role of {PILLAR}:kubeconfig may not patch the Deployment coredns"
 UNRECOGNIZED_STATES = "its states do not match any MetalK8s version that this release knows"
 
-# The node name with which the SLS is rendered. State IDs can contain it, and unlike a real name
-# such as "master", it can be replaced there without ambiguity.
-SAMPLE_NAME = "metalk8s-expand-sample"
-# How many levels of nested orchestrations are inspected.
-MAX_NESTING = 3
+SAMPLE_NAME = known_states.SAMPLE_NAME
 
-# The container runtime needs this image, so no Pod lists it.
-SANDBOX_IMAGE = "pause"
-PROXY_POD = "apiserver-proxy"
+# How an unknown state mentions the subject of each adjustment.
+_CONTROLLER_MANAGER = r"controller.?manager|kube-controller\b"
+_DNS = r"coredns|kube-dns"
+_UNCORDON = r"uncordon|unschedulable"
+_ETCD = r"metalk8s_etcd\.|etcdctl"
+# An orchestration whose source has not been read may do anything.
+_ORCHESTRATION = r"state\.orch"
+# These arguments mention a subject without acting on it. A pillar also has secrets.
+_UNRELATED_ARGUMENTS = ("pillar", "require", "watch", "prereq", "onchanges", "onfail", "listen")
 
 
 @dataclass(frozen=True)
 class Inspection:
     """Which disruptions of MetalK8s's deployment can be avoided, according to its rendered SLS.
 
-    The result holds for all nodes that have the same version and roles. In state IDs,
-    ``SAMPLE_NAME`` stands for the node's name.
+    The result holds for all nodes that have the same version and roles.
     """
 
     # These are as in ``Adjustments``.
@@ -71,7 +68,8 @@ class Inspection:
     over_ssh: tuple[str, ...] = ()
     mine_updates: tuple[str, ...] = ()
     preparation: PreparationStates | None = None
-    # The IDs of the states that would give up on a slow job too early.
+    # The IDs of the states that would give up on a slow job too early. In these and in
+    # ``registration``, ``SAMPLE_NAME`` stands for the node's name.
     short_timeouts: tuple[str, ...] = ()
     # Whether the deployment works if the node's etcd member already exists as a learner.
     accepts_learner: bool = False
@@ -120,14 +118,14 @@ def plan_adjustments(
                 preparation = replace(preparation, images=cluster_images.select(node.roles))
             short_timeouts = _insert_name(inspection.short_timeouts, node)
             adjustments[node.name] = Adjustments(
-                skipped=_insert_name(inspection.skipped, node),
-                deferred=_insert_name(inspection.deferred, node),
-                skipped_uncordon=_insert_name(inspection.skipped_uncordon, node),
+                skipped=inspection.skipped,
+                deferred=inspection.deferred,
+                skipped_uncordon=inspection.skipped_uncordon,
                 etcd_join=etcd_join,
                 registration=_insert_name(inspection.registration, node),
                 timeouts=dict.fromkeys(short_timeouts, host_states.JOB_TIMEOUT_S),
-                over_ssh=_insert_name(inspection.over_ssh, node),
-                mine_updates=_insert_name(inspection.mine_updates, node),
+                over_ssh=inspection.over_ssh,
+                mine_updates=inspection.mine_updates,
                 preparation=preparation,
                 inspection_error=inspection.reason if inspection.has_failed else "",
             )
@@ -144,7 +142,7 @@ def _choose_etcd_join(
     node: NodeSpec, inspection: Inspection, voters: Sequence[Member]
 ) -> EtcdJoin | None:
     """Return how the node joins etcd, or None if it needs no new member."""
-    if not node.is_etcd or find_by_peer_url(voters, etcd_members.format_peer_url(node.address)):
+    if not node.is_etcd or find_by_peer_url(voters, format_peer_url(node.address)):
         return None
     return EtcdJoin.LEARNER if inspection.accepts_learner else EtcdJoin.VOTER
 
@@ -186,8 +184,7 @@ def _inspect_saltenv(
     try:
         source = cluster.files.read_sls(saltenv.ORCHESTRATION, environment)
         # Rendering takes seconds, so skip an SLS that cannot have anything to adjust.
-        uses_other_files = any(word in source for word in ("include", "import", "state.orch"))
-        if not uses_other_files and not rules.mentions_subject(source):
+        if not _mentions(source, "include|import|etcd", _CONTROLLER_MANAGER, _DNS, _UNCORDON):
             return [Inspection() for _ in samples]
         inspections = []
         with open_renderer(cluster.opts, environment, _build_pillar(samples[0])) as renderer:
@@ -209,14 +206,6 @@ def _build_pillar(node: NodeSpec) -> dict[str, object]:
     }
 
 
-def _inspect_roles(files: FileServer, renderer: SlsRenderer, node: NodeSpec) -> Inspection:
-    try:
-        return _Inspector(files, renderer, node).inspect()
-    except DeployError as error:
-        log.info("cannot inspect the deployment of %s: %s", node.name, error.message)
-        return _leave_unadjusted(node, error.message)
-
-
 def _leave_unadjusted(node: NodeSpec, reason: str, has_failed: bool = False) -> Inspection:
     return Inspection(
         kills_controller_manager=True,
@@ -227,117 +216,107 @@ def _leave_unadjusted(node: NodeSpec, reason: str, has_failed: bool = False) -> 
     )
 
 
-class _Inspector:
-    """Renders ``deploy_node`` and its relevant nested orchestrations, and applies the rules."""
-
-    def __init__(self, files: FileServer, renderer: SlsRenderer, node: NodeSpec) -> None:
-        self._files = files
-        self._renderer = renderer
-        self._node = node
-        self._render_errors: list[str] = []
-        # Both variants of the deployment start the same nested orchestrations.
-        self._rendered: dict[tuple[str, bool], States] = {}
-
-    def inspect(self) -> Inspection:
+def _inspect_roles(files: FileServer, renderer: SlsRenderer, node: NodeSpec) -> Inspection:
+    try:
         # The SLS renders differently if the minion is already up, for example after an interrupted
         # run. An adjustment has to be safe in both cases.
-        variants = [self._render(saltenv.ORCHESTRATION, is_up) for is_up in (False, True)]
-        deployment: dict[str, list[Call]] = {}
-        for states in variants:
-            for state_id, state in states.items():
-                deployment.setdefault(state_id, []).extend(self._list_calls(state_id, state))
-        # A state that inherits the arguments of a no-op would become one too.
-        shared = {key for states in variants for key in state_calls.find_shared_states(states)}
-        adjustable = {key: calls for key, calls in deployment.items() if key not in shared}
-        skipped = rules.find_states(adjustable, rules.is_controller_manager_kill)
-        deferred = rules.find_states(adjustable, rules.is_dns_restart)
-        skipped_uncordon = rules.find_states(
-            adjustable, partial(rules.is_uncordon, node=SAMPLE_NAME)
-        )
-        uncordons = rules.find_unknown_states(deployment, rules.UNCORDON_PATTERN, skipped_uncordon)
-        kills = rules.find_unknown_states(deployment, rules.CONTROLLER_MANAGER_PATTERN, skipped)
-        restarts = rules.find_unknown_states(deployment, rules.DNS_PATTERN, deferred)
-        registration = rules.find_registration(deployment)
-        peer_url = etcd_members.format_peer_url(self._node.address)
-        accepts_learner = rules.accepts_learner(deployment, peer_url)
-        unknown_registration = () if accepts_learner else registration
-        return Inspection(
-            skipped=skipped,
-            deferred=deferred,
-            skipped_uncordon=() if uncordons else skipped_uncordon,
-            accepts_learner=accepts_learner,
-            registration=registration,
-            short_timeouts=tuple(host_states.find_short_timeouts(variants[0], SAMPLE_NAME)),
-            over_ssh=tuple(host_states.find_ssh_states(variants[0], SAMPLE_NAME)),
-            mine_updates=tuple(host_states.find_mine_updates(variants[0])),
-            preparation=self._find_preparation(*variants),
-            kills_controller_manager=bool(kills),
-            restarts_dns=bool(restarts),
-            uncordons=bool(uncordons),
-            reason=self._explain([*kills, *restarts, *uncordons, *unknown_registration]),
-        )
+        down, up = (_render(renderer, saltenv.ORCHESTRATION, is_up) for is_up in (False, True))
+    except DeployError as error:
+        log.info("cannot inspect the deployment of %s: %s", node.name, error.message)
+        return _leave_unadjusted(node, error.message)
 
-    def _find_preparation(self, minion_down: States, minion_up: States) -> PreparationStates | None:
-        has_sls = self._files.has_sls
-        version = self._node.version
-        needed = (releases.KUBELET_PACKAGES, releases.SYSTEM_SETTINGS, releases.IMAGE_MACRO)
-        if not all(sls.exists(has_sls, version) for sls in needed):
-            return None
-        if has_sls(saltenv.PREPARATION, saltenv.format_saltenv(version)):
-            # Salt would run that instead of the generated SLS.
-            return None
-        return host_states.find_host_states(minion_down, minion_up, SAMPLE_NAME)
+    unknown = [*find_unknown(down).items(), *find_unknown(up).items()]
+    known = {*down, *up}.difference(dict(unknown))
+    reason = ""
+    if REGISTER in known and (reason := _check_registration(renderer)):
+        known.remove(REGISTER)
+        unknown.append((REGISTER, {**down, **up}[REGISTER]))
+    texts = [(key, _describe(files, node.version, key, state)) for key, state in unknown]
 
-    def _render(self, sls: str, is_minion_up: bool = True) -> States:
-        runner_results = {
-            "manage.up": [SAMPLE_NAME] if is_minion_up else [],
-            "mine.get": {SAMPLE_NAME: self._node.address},
-        }
-        key = (sls, is_minion_up)
-        if key not in self._rendered:
-            self._rendered[key] = self._renderer.render(sls, runner_results)
-        return self._rendered[key]
+    def select(*state_ids: str) -> tuple[str, ...]:
+        return tuple(state_id for state_id in state_ids if state_id in known)
 
-    def _list_calls(self, state_id: str, state: object, depth: int = 0) -> list[Call]:
-        """Return a state's calls, with each relevant orchestration replaced by its own calls."""
-        calls = []
-        for call in state_calls.list_calls(state_id, state):
-            nested_states = self._render_nested(state_id, call) if depth < MAX_NESTING else {}
-            if not nested_states:
-                calls.append(call)
-            for nested_id, nested_state in nested_states.items():
-                calls += self._list_calls(nested_id, nested_state, depth + 1)
-        return calls
+    def find_suspects(state_id: str, subject: str) -> list[str]:
+        return [key for key, text in texts if key == state_id or _mentions(text, subject)]
 
-    def _render_nested(self, state_id: str, call: Call) -> States:
-        """Return the states that a call orchestrates, unless they are irrelevant or unreadable."""
-        names = call.list_nested_sls()
-        # The orchestrations of add-ons are slow to render, and query the cluster.
-        if not any(self._is_relevant(state_id, sls) for sls in names):
-            return {}
-        try:
-            return {key: state for sls in names for key, state in self._render(sls).items()}
-        except DeployError as error:
-            self._render_errors.append(error.message)
-            return {}
+    kills = find_suspects(known_states.KILL, _CONTROLLER_MANAGER)
+    restarts = find_suspects(known_states.RESTART_DNS, _DNS)
+    uncordons = find_suspects(known_states.UNCORDON, _UNCORDON)
+    etcd_clients = find_suspects(REGISTER, _ETCD)
+    return Inspection(
+        skipped=select(known_states.KILL),
+        deferred=select(known_states.RESTART_DNS),
+        skipped_uncordon=() if uncordons else select(known_states.UNCORDON),
+        registration=(*select(REGISTER), *dict.fromkeys(etcd_clients)),
+        over_ssh=select(*known_states.OVER_SSH),
+        mine_updates=select(known_states.UPDATE_MINE),
+        preparation=host_states.find_host_states(down, up) if _can_prepare(files, node) else None,
+        short_timeouts=host_states.find_short_timeouts(down),
+        accepts_learner=REGISTER in known and not etcd_clients,
+        kills_controller_manager=bool(kills),
+        restarts_dns=bool(restarts),
+        uncordons=bool(uncordons),
+        reason=reason
+        or _explain(_insert_name([*kills, *restarts, *uncordons, *etcd_clients], node)),
+    )
 
-    def _is_relevant(self, state_id: str, sls: str) -> bool:
-        if rules.mentions_subject(f"{state_id} {sls}"):
-            return True
-        environment = saltenv.format_saltenv(self._node.version)
-        if not self._files.has_sls(sls, environment):
-            return False
-        source = self._files.read_sls(sls, environment)
-        return rules.mentions_subject(source) or "state.orch" in source
 
-    def _explain(self, unknown_states: Sequence[str]) -> str:
-        if self._render_errors:
-            return self._render_errors[0]
-        if not unknown_states:
-            return UNRECOGNIZED_STATES
-        state_ids = _insert_name(unknown_states, self._node)
-        names = [f'"{sanitize(state_id)}"' for state_id in dict.fromkeys(state_ids)]
-        return f"this release cannot tell what these states do: {format_first_names(names)}"
+def _render(renderer: SlsRenderer, sls: str, is_minion_up: bool) -> States:
+    runner_results = {
+        "manage.up": [SAMPLE_NAME] if is_minion_up else [],
+        "mine.get": {SAMPLE_NAME: known_states.SAMPLE_ADDRESS},
+    }
+    return renderer.render(sls, runner_results)
+
+
+def _check_registration(renderer: SlsRenderer) -> str:
+    """Return why the nested orchestration might not leave a learner alone, or ""."""
+    try:
+        states = _render(renderer, known_states.REGISTRATION_SLS, is_minion_up=True)
+    except DeployError as error:
+        return error.message
+    unknown = list(find_unknown(states))
+    return _explain(unknown) if unknown or known_states.ADD_MEMBER not in states else ""
+
+
+def _describe(files: FileServer, version: str, state_id: str, state: object) -> str:
+    """Return the text of a state, with the source of the orchestrations that it starts.
+
+    Those of add-ons are slow to render, and query the cluster.
+    """
+    environment = saltenv.format_saltenv(version)
+    parts: list[object] = [state_id]
+    for function, arguments in list_declarations(state):
+        if function == "salt.runner" and (mods := arguments.get("mods") or arguments.get("arg")):
+            arguments.pop("name", None)
+            names = [
+                sls for sls in re.findall(r"[\w.-]+", str(mods)) if files.has_sls(sls, environment)
+            ]
+            parts += [files.read_sls(sls, environment) for sls in names]
+        parts += [
+            function,
+            *(item for item in arguments.items() if not item[0].startswith(_UNRELATED_ARGUMENTS)),
+        ]
+    return " ".join(map(str, parts))
+
+
+def _mentions(text: str, *subjects: str) -> bool:
+    return bool(re.search("|".join([*subjects, _ORCHESTRATION]), text, re.IGNORECASE))
+
+
+def _explain(unknown_states: Sequence[str]) -> str:
+    if not unknown_states:
+        return UNRECOGNIZED_STATES
+    names = [f'"{sanitize(state_id)}"' for state_id in dict.fromkeys(unknown_states)]
+    return f"this release cannot tell what these states do: {format_first_names(names)}"
+
+
+def _can_prepare(files: FileServer, node: NodeSpec) -> bool:
+    if files.has_sls(saltenv.PREPARATION, saltenv.format_saltenv(node.version)):
+        # Salt would run that instead of the generated SLS.
+        return False
+    needed = (releases.KUBELET_PACKAGES, releases.SYSTEM_SETTINGS, releases.IMAGE_MACRO)
+    return all(sls.exists(files.has_sls, node.version) for sls in needed)
 
 
 def _build_warnings(
@@ -383,41 +362,3 @@ def _build_warnings(
         )
         warnings.append(Problem("coredns-restarts-early", advice))
     return warnings
-
-
-class ClusterImages:
-    """The images of kube-system's DaemonSets, of CoreDNS and of the bootstrap node's Pods.
-
-    Only their names are used, such as ``etcd``. The node's saltenv supplies the registry and the
-    tag, and images that it does not have are left to the kubelet.
-    """
-
-    def __init__(self, kube: Kube) -> None:
-        daemon_sets = kube.daemon_sets(SYSTEM_NAMESPACE)
-        dns = kube.get(coredns.DEPLOYMENT) or {}
-        self._common = {SANDBOX_IMAGE}.union(*map(_list_images, daemon_sets))
-        self._dns = _list_images(dns)
-        # The bootstrap node has every role, and so every static Pod.
-        self._by_static_pod = {
-            get_name(pod).removesuffix(f"-{node}"): _list_images(pod)
-            for node in map(get_name, kube.nodes(roles.format_label_key(roles.BOOTSTRAP)))
-            for pod in kube.list_cached_pods(node)
-        }
-
-    def select(self, node_roles: Iterable[str]) -> tuple[str, ...]:
-        names = self._common.union(self._by_static_pod.get(PROXY_POD, ()))
-        for role in node_roles:
-            for pod in health.STATIC_PODS.get(role, ()):
-                names.update(self._by_static_pod.get(pod, ()))
-            if role == roles.INFRA:
-                names |= self._dns
-        return tuple(sorted(names))
-
-
-def _list_images(workload: Mapping[str, Any]) -> set[str]:
-    """Return the names of the images of a Pod, or of a controller's Pod template."""
-    spec = workload.get("spec") or {}
-    spec = (spec.get("template") or {}).get("spec") or spec
-    containers = [*(spec.get("initContainers") or ()), *(spec.get("containers") or ())]
-    references = [each["image"] for each in containers if each.get("image")]
-    return {re.split("[:@]", reference.rpartition("/")[2])[0] for reference in references}

@@ -1,0 +1,157 @@
+"""The states of MetalK8s's ``deploy_node`` that a run adjusts or reuses, by their IDs.
+
+The IDs are the same in every release since 128. A state only counts as known if it also has the
+functions and arguments of its row, so one that a later release or an operator has changed runs as
+it is. ``make test-releases`` compares the table with MetalK8s's archives.
+
+The kill is itself a workaround, from https://github.com/scality/metalk8s/pull/1028. See also
+https://github.com/scality/metalk8s/blob/134.0.7/salt/metalk8s/orchestrate/deploy_node.sls
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from metalk8s_expand.cluster.etcd.members import format_peer_url
+from metalk8s_expand.deployments.metalk8s.adjustments.state_calls import States, list_declarations
+
+# The node for which the SLS is rendered. State IDs can contain its name, which, unlike a real one
+# such as "master", can be replaced there without ambiguity.
+SAMPLE_NAME = "metalk8s-expand-sample"
+SAMPLE_ADDRESS = "192.0.2.1"
+
+KILL = "Kill kube-controller-manager on all master nodes"
+RESTART_DNS = "Restart CoreDNS pods"
+UNCORDON = "Uncordon the node"
+UPDATE_MINE = "Refresh the mine"
+REGISTER = "Register the node into etcd cluster"
+REGISTRATION_SLS = "metalk8s.orchestrate.register_etcd"
+ADD_MEMBER = "Register host as part of etcd cluster"
+ACCEPT_KEY = "Accept key"
+CHECK_HOST = "Check node"
+INSTALL_MINION = "Deploy salt-minion on a new node"
+SYNC = "Sync module on the node"
+SET_GRAINS = "Set grains"
+CONFIGURE_MINION = "Reconfigure salt-minion"
+WAIT_FOR_MINION = "Wait minion available"
+
+CHECK_FUNCTION = "metalk8s_checks.node"
+SYNC_GRAINS_FUNCTION = "saltutil.sync_grains"
+RAW_SHELL = "raw_shell"
+
+# An argument that may have any value, or be absent.
+_ANY = object()
+# These decide when and for how long a state runs, but not what it does.
+_SCHEDULING = {"order", "require", "require_in", "failhard", "retry", "timeout"}
+
+# The arguments of each state function under one ID.
+_Row = Mapping[str, Mapping[str, object]]
+_NODE = {"tgt": SAMPLE_NAME}
+_SSH = {**_NODE, "ssh": True, "roster": _ANY}
+_GRAINS = {"sls": ["metalk8s.node.grains"], "saltenv": _ANY}
+_WAIT = {"name": "metalk8s_saltutil.wait_minions", **_NODE, "expected_salt_version": _ANY}
+_SSH_FUNCTION = "metalk8s.saltutil_cmd"
+_HEALTH_CHECK = {"metalk8s_etcd.check_etcd_health": _ANY}
+
+# These install a minion. They are only rendered if the node has none that responds.
+OVER_SSH: Mapping[str, _Row] = {
+    # Before 134.
+    "Install python36": {_SSH_FUNCTION: {"name": _ANY, RAW_SHELL: True, **_SSH}},
+    "Set grains ssh": {"salt.state": {**_GRAINS, **_SSH}},
+    "Refresh grains": {_SSH_FUNCTION: {"name": SYNC_GRAINS_FUNCTION, **_SSH}},
+    CHECK_HOST: {_SSH_FUNCTION: {"name": CHECK_FUNCTION, "kwarg": _ANY, **_SSH}},
+    INSTALL_MINION: {"salt.state": {"sls": ["metalk8s.roles.minion"], "saltenv": _ANY, **_SSH}},
+}
+# These set up that minion, and need no Node.
+ON_MINION: Mapping[str, _Row] = {
+    "Wait minion available ssh": {"salt.runner": _WAIT},
+    SYNC: {"salt.function": {"name": "saltutil.sync_all", "kwarg": _ANY, **_NODE}},
+    # Since 130.0.4.
+    "Refresh the node grains": {"salt.function": {"name": "saltutil.refresh_grains", **_NODE}},
+    SET_GRAINS: {"salt.state": {**_GRAINS, **_NODE}},
+    "Check pillar before salt-minion configuration": {
+        "salt.function": {"name": "metalk8s.check_pillar_keys", "kwarg": _ANY, **_NODE}
+    },
+    CONFIGURE_MINION: {
+        "salt.state": {"sls": ["metalk8s.salt.minion.configured"], "saltenv": _ANY, **_NODE}
+    },
+    WAIT_FOR_MINION: {
+        "test.configurable_test_state": {
+            **dict.fromkeys(("changes", "result", "comment"), _ANY),
+            "onchanges": [{"salt": CONFIGURE_MINION}],
+        },
+        "salt.runner": _WAIT,
+    },
+}
+_TABLE: Mapping[str, _Row] = {
+    **OVER_SSH,
+    ACCEPT_KEY: {"salt.runner": {"name": "metalk8s_saltutil.accept_minion", "minion": SAMPLE_NAME}},
+    **ON_MINION,
+    UPDATE_MINE: {"salt.function": {"name": "mine.update", "tgt": "*"}},
+    REGISTER: {
+        "salt.runner": {"name": "state.orchestrate", "mods": [REGISTRATION_SLS], "pillar": _ANY}
+    },
+    # This adds nothing if the peer URL is in the member list, even as a learner.
+    ADD_MEMBER: {
+        "metalk8s_etcd.member_present": {
+            "name": SAMPLE_NAME,
+            "peer_urls": [format_peer_url(SAMPLE_ADDRESS)],
+        }
+    },
+    "Check etcd cluster health": {"module.run": _HEALTH_CHECK},
+    UNCORDON: {"metalk8s_cordon.node_uncordoned": {"name": SAMPLE_NAME}},
+    KILL: {
+        "salt.function": {
+            "name": "ps.pkill",
+            "kwarg": {"pattern": "kube-controller-manager"},
+            **dict.fromkeys(("tgt", "tgt_type", "fail_minions"), _ANY),
+        }
+    },
+    RESTART_DNS: {
+        "module.run": {
+            "metalk8s_kubernetes.rollout_restart": {
+                "name": "coredns",
+                "namespace": "kube-system",
+                "kind": "Deployment",
+                "apiVersion": "apps/v1",
+            }
+        }
+    },
+}
+_BEFORE_134: Mapping[str, _Row] = {
+    "Check etcd cluster health": {
+        "metalk8s.module_run": {**_HEALTH_CHECK, "attempts": _ANY, "sleep_time": _ANY}
+    },
+}
+
+
+def find_unknown(states: States) -> dict[str, Any]:
+    """Return the states that are not in the table, or differ from their row."""
+    declared = {state_id: dict(list_declarations(state)) for state_id, state in states.items()}
+    if any("use" in arguments for each in declared.values() for arguments in each.values()):
+        # That state inherits the arguments of others, and would become a no-op with them.
+        return dict(states)
+    return {
+        state_id: states[state_id]
+        for state_id, functions in declared.items()
+        if not any(_matches(functions, table.get(state_id)) for table in (_TABLE, _BEFORE_134))
+    }
+
+
+def _matches(functions: _Row, row: _Row | None) -> bool:
+    if row is None or functions.keys() != row.keys():
+        return False
+    return all(
+        _is_equal(functions[function].get(name), expected.get(name))
+        for function, expected in row.items()
+        for name in {*functions[function], *expected} - _SCHEDULING
+    )
+
+
+def _is_equal(value: object, expected: object) -> bool:
+    if isinstance(expected, Mapping) and isinstance(value, list):
+        # module.run takes the keywords of its function as a list, in any order.
+        items = [{key: each} for key, each in expected.items()]
+        return len(value) == len(items) and all(item in value for item in items)
+    return expected is _ANY or value == expected
