@@ -86,7 +86,8 @@ def test_added_state_causes_a_warning_if_it_may_disrupt(metalk8s, state, changed
 @pytest.mark.parametrize(
     ("inner", "changed", "warnings"),
     [
-        ("a: cmd.run", {}, 0),
+        ("# Not CoreDNS.\n{{ coredns.cluster_domain }}: cmd.run", {}, 0),
+        ("kubectl rollout restart deployment coredns: cmd.run", {}, 2),
         ("etcdctl member add: cmd.run", VOTER, 1),
         (f"a: {{{NESTED}}}", NO_UNCORDON | VOTER, 4),
     ],

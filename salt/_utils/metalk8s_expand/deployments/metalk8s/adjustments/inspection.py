@@ -51,6 +51,8 @@ _ETCD = r"metalk8s_etcd\.|etcdctl"
 _ORCHESTRATION = r"state\.orch"
 # These arguments mention a subject without acting on it. A pillar also has secrets.
 _UNRELATED_ARGUMENTS = ("pillar", "require", "watch", "prereq", "onchanges", "onfail", "listen")
+# So do comments, and the cluster's domain in the script of the network monitor.
+_UNRELATED_SOURCE = re.compile(r"^ *#.*|import coredns\b|coredns\.cluster_domain", re.MULTILINE)
 
 
 @dataclass(frozen=True)
@@ -292,7 +294,7 @@ def _describe(files: FileServer, version: str, state_id: str, state: object) -> 
             names = [
                 sls for sls in re.findall(r"[\w.-]+", str(mods)) if files.has_sls(sls, environment)
             ]
-            parts += [files.read_sls(sls, environment) for sls in names]
+            parts += [_UNRELATED_SOURCE.sub("", files.read_sls(sls, environment)) for sls in names]
         parts += [
             function,
             *(item for item in arguments.items() if not item[0].startswith(_UNRELATED_ARGUMENTS)),
