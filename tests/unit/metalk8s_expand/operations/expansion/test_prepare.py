@@ -63,7 +63,7 @@ def test_images_are_those_that_the_cluster_runs(site):
     with mock.patch.object(site.kube, "list_cached_pods", return_value=pods):
         site.prepare()
 
-    common = {"alpine", "apiserver-proxy-image", "calico-node", "pause"}
+    common = {"alpine", "apiserver-proxy-image", "calico-node", "node-problem-detector", "pause"}
     images = {job.node: set(job.options["images"]) for job in site.preparations}
     assert images == {"w-1": common, "cp-1": {*common, "etcd-image"}}
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from metalk8s_expand.cluster import coredns
 from metalk8s_expand.cluster.nodes import health, roles
+from metalk8s_expand.deployments.metalk8s.releases import MONITOR_APP
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE, get_name
 
@@ -17,7 +18,7 @@ PROXY_POD = "apiserver-proxy"
 
 
 class ClusterImages:
-    """The images of kube-system's DaemonSets, of CoreDNS and of the bootstrap node's Pods.
+    """The images of kube-system's DaemonSets, the network monitor, CoreDNS and the static Pods.
 
     Only their names are used, such as ``etcd``. The node's saltenv supplies the registry and the
     tag, and images that it does not have are left to the kubelet.
@@ -26,7 +27,7 @@ class ClusterImages:
     def __init__(self, kube: Kube) -> None:
         daemon_sets = kube.daemon_sets(SYSTEM_NAMESPACE)
         dns = kube.get(coredns.DEPLOYMENT) or {}
-        self._common = {SANDBOX_IMAGE}.union(*map(_list_images, daemon_sets))
+        self._common = {SANDBOX_IMAGE, MONITOR_APP}.union(*map(_list_images, daemon_sets))
         self._dns = _list_images(dns)
         # The bootstrap node has every role, and so every static Pod.
         self._by_static_pod = {
