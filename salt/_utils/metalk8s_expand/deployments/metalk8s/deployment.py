@@ -66,8 +66,9 @@ _REPOSITORY_HINT = (
 _REPOSITORY_COMMAND = Command(
     "kubectl get pods --namespace=kube-system --selector=app=repositories"
 )
-# Jinja's error when a state takes the first address of a Service that has none.
-_NO_ENDPOINT_PATTERN = "list object has no element 0"
+# Jinja's error when a state takes the first address of a Service that has none. Since 133.0.17,
+# MetalK8s has an error of its own for the repositories.
+_NO_ENDPOINT_PATTERN = "list object has no element 0|No Ready repositories endpoint"
 _FAILURE_RULES = (
     FailureRule(
         _NO_ENDPOINT_PATTERN,

@@ -32,6 +32,17 @@ def make_unready(site, seconds):
     site.when(lambda: site.clock.time >= end, lambda: site.master.set_ready(True))
 
 
+def test_job_that_found_no_ready_repository_is_repeated(site):
+    behavior = site.behaviors["w-1"]
+    behavior.fails_in_highstate = "TemplateError: No Ready repositories endpoint available"
+    site.when(
+        lambda: len(site.deployments) == 2, lambda: vars(behavior).update(fails_in_highstate="")
+    )
+
+    assert site.expand()["retcode"] == 0
+    assert len(site.deployments) == 2
+
+
 @pytest.mark.parametrize(("function", "jobs"), JOB_KINDS)
 class TestUnreadyPod:
     def test_no_job_starts_before_it_is_ready(self, site, function, jobs):
