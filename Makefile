@@ -46,6 +46,7 @@ COVERAGE := --cov=metalk8s_expand --cov-branch --cov-report=
 # With this seed, the bootstrap node (Salt master, runner and only etcd member) loses power during a deployment.
 CHAOS_SEED := 70
 SEARCHES := tests/scenarios/test_searches.py
+METALK8S_TESTS := tests/functional/test_metalk8s_archive.py
 OLD_IMITATION := tests/lab/test_metalk8s_133.py
 # The tests to run for each Salt version. `make test-slow` runs a subset on the newest: the loader, exit codes,
 # orchestrations and the archive, which the services suite therefore skips.
@@ -62,14 +63,14 @@ TEST_SUITES := setup static unit services imitation
 # The suites without a cluster come first, to fail early. A chaos case that fails leaves its lab running, so it comes last.
 SLOW_SUITES := setup sweep coverage slow-services other-salt release-tests nodes old-imitation chaos-one
 
-.PHONY: help demo check test test-slow test-full pytest properties simulate compare versions lint $(LINTERS) \
+.PHONY: help demo check test test-slow test-full test-releases pytest properties simulate compare versions lint $(LINTERS) \
 	$(TEST_SUITES) $(SLOW_SUITES) lab-check lab-build docs compile-tests browser chromium \
 	salt-synced salt-installed bench chaos screenshot bundle bundle-3002 runtime old-salt release clean
 
 help:
 	@echo 'Usage: make TARGET'
 	@echo
-	@sed -n 's/^\([a-z0-9-]*\):.* ## /\1|/p' Makefile | awk -F '|' '{ printf "  %-13s%s\n", $$1, $$2 }'
+	@sed -n 's/^\([a-z0-9-]*\):.* ## /\1|/p' Makefile | awk -F '|' '{ printf "  %-15s%s\n", $$1, $$2 }'
 	@echo
 	@echo 'Targets marked (root) install Debian packages and start containers. See docs/dev/develop.md.'
 
@@ -104,6 +105,18 @@ setup: $(VENV)/.done lab-build runtime old-salt
 test-full: lab-check setup lint coverage release-tests versions chromium ## Run all tests and the short chaos runs; takes hours (root)
 	$(MAKE) --no-print-directory pytest ARGS=tests
 	$(BIN)/python -m tests.chaos --short
+
+# The tests would be skipped without root. Each archive gets its own run, so that all are tried.
+test-releases: $(VENV)/.done runtime old-salt ## Test with MetalK8s's own archives, unpacked or mounted in ARCHIVES=DIRECTORY (root)
+	@test "$$(id -u)" = 0 || { echo 'make test-releases needs root, for namespaces.' >&2; exit 1; }
+	@found=; failed=; \
+	for top in $(if $(ARCHIVES),"$(ARCHIVES)"/*/pillar/top.sls); do \
+		test -f "$$top" || continue; \
+		found=yes; archive=$$(realpath "$${top%/pillar/top.sls}"); echo "== $$archive"; \
+		METALK8S_ARCHIVE=$$archive tests/sandbox $(PYTEST) --quiet $(METALK8S_TESTS) || failed="$$failed $$archive"; \
+	done; \
+	test -n "$$found" || { echo 'No archive found: ARCHIVES must name a directory whose subdirectories have salt and pillar/top.sls.' >&2; exit 1; }; \
+	test -z "$$failed" || { echo "== failed:$$failed" >&2; exit 1; }
 
 # The steps are independent, and each uses one core.
 lint: $(VENV)/.done ## Run ruff, mypy and import-linter

@@ -143,20 +143,23 @@ class BootstrapHost:
 
 @contextlib.contextmanager
 def started(
-    tree: Path, platform_python: Path | None = None, old_salt: Path | None = None
+    tree: Path,
+    platform_python: Path | None = None,
+    old_salt: Path | None = None,
+    runs_salt: bool = True,
 ) -> Iterator[BootstrapHost]:
     """Start a host whose saltenv ``metalk8s-134.0.0`` serves a copy of ``tree``.
 
     ``platform_python`` stands in for Rocky 8's /usr/libexec/platform-python. ``old_salt`` is the
     directory of the programs of Salt 3002. The host then runs those, and its saltenv is
-    ``metalk8s-133.0.0``.
+    ``metalk8s-133.0.0``. Without ``runs_salt``, it has the master's container but no daemon.
     """
     version = OLD_VERSION if old_salt else VERSION
     programs = old_salt or Path(sys.executable).parent
     arguments = [str(tree), str(platform_python or ""), version, str(programs)]
     command = ["unshare", "--mount", "--pid", "--net", "--fork", "--kill-child", "--mount-proc"]
     process = subprocess.Popen(
-        [*command, sys.executable, __file__, "host", *arguments],
+        [*command, sys.executable, __file__, "host" if runs_salt else "idle", *arguments],
         text=True,
         # When this process exits, the pipe closes and the host shuts down.
         stdin=subprocess.PIPE,
@@ -339,7 +342,13 @@ def _main() -> int:
         print("node/boot" if f"={version}" in " ".join(sys.argv) else "")
         return 0
     _set_up(Path(sys.argv[2]), *sys.argv[3:])
-    _run_kubelet()
+    if sys.argv[1] == "idle":
+        (STATE / "pid").write_text(str(os.getpid()))
+        (STATE / "container").write_text("idle")
+        print("ready", flush=True)
+        sys.stdin.read()
+    else:
+        _run_kubelet()
     return 0
 
 

@@ -1,12 +1,11 @@
 """Test the extension together with an operator's own copy of MetalK8s.
 
-The tests compile the pillars of MetalK8s and render its deployment. METALK8S_ARCHIVE is the
-directory of a mounted archive: ``/srv/scality/metalk8s-VERSION`` on the bootstrap node, or a copy
-of its ``salt`` and ``pillar``.
+METALK8S_ARCHIVE is the directory of a mounted archive: ``/srv/scality/metalk8s-VERSION`` on the
+bootstrap node, or a copy of its ``salt`` and ``pillar``. ``make test-releases`` sets it.
 
-The Salt master is real and uses MetalK8s's own configuration. The API is a fake with a bootstrap
-node and a new node. For an archive before 134, the master is Salt 3002.9, and it serves the
-extension from our archive for that Salt. Run ``make runtime old-salt`` first in that case.
+The Salt master is real and uses MetalK8s's own configuration. The minions, etcd and the API are in
+``metalk8s_fakes``. For an archive before 134, the master is Salt 3002.9, and it serves the
+extension from our archive for that Salt.
 """
 
 from __future__ import annotations
@@ -14,25 +13,31 @@ from __future__ import annotations
 import json
 import os
 import re
+import runpy
 import shutil
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import mock
 import pytest
+import yaml
+from salt.exceptions import CommandExecutionError
 
-from bundle import build_3002
+from bundle import build_3002, thin_plugins
+from metalk8s_expand.deployments.metalk8s import deployment, proxies, releases
+from metalk8s_expand.operations.expansion.failure_hints import explain_failure
+from metalk8s_expand.platform.salt.orchestration_result import find_first_failure
 from tests import old_salt
 from tests.functional import bootstrap_host
 from tests.functional.bootstrap_host import BootstrapHost
 
 ROOT = Path(__file__).resolve().parents[2]
 ARCHIVE = os.environ.get("METALK8S_ARCHIVE", "")
-DEPLOYMENT = "metalk8s.orchestrate.deploy_node"
+FAKES = Path(__file__).with_name("metalk8s_fakes")
 KUBECONFIG = "/etc/salt/master-kubeconfig.conf"
 OURS = "/etc/salt/metalk8s-expand"
-# BOOTSTRAP is the minion that runs on the simulated host.
 BOOTSTRAP, NEW = "boot", "cp-1"
 ADDRESS = "192.0.2.10"
 DECLARED = {
@@ -49,58 +54,6 @@ pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0, reason="needs root, for namespaces"),
 ]
 
-# A fake API server. Its argument holds the objects to serve, by API version and kind.
-API = """
-import http.server, json, sys
-objects = json.loads(sys.argv[1])
-
-class Api(http.server.BaseHTTPRequestHandler):
-    def do_GET(self):
-        path = self.path.partition("?")[0].strip("/")
-        parts = path.split("/")
-        groups = sorted({version for version in objects if "/" in version})
-        found = None
-        if path == "version":
-            found = {"major": "1", "minor": "34"}
-        elif path == "api":
-            found = {"kind": "APIVersions", "versions": ["v1"]}
-        elif path == "apis":
-            versions = [{"groupVersion": each, "version": each.split("/")[1]} for each in groups]
-            found = {"kind": "APIGroupList", "groups": [
-                {"name": each["groupVersion"].split("/")[0], "versions": [each], "preferredVersion": each} for each in versions]}
-        else:
-            version = parts[1] if parts[0] == "api" else "/".join(parts[1:3])
-            rest = parts[2 if parts[0] == "api" else 3:]
-            kinds = objects.get(version, {})
-            if not rest:
-                found = {"kind": "APIResourceList", "groupVersion": version, "resources": [
-                    {"name": kind.lower() + "s", "singularName": "", "kind": kind, "verbs": ["get", "list"],
-                     "namespaced": any("namespace" in item["metadata"] for item in items)} for kind, items in kinds.items()]}
-            else:
-                rest = rest[2:] if rest[0] == "namespaces" and len(rest) > 2 else rest
-                for kind, items in kinds.items():
-                    if kind.lower() + "s" == rest[0]:
-                        items = [{"apiVersion": version, "kind": kind, **item} for item in items]
-                        found = {"apiVersion": version, "kind": kind + "List", "metadata": {}, "items": items}
-                        if len(rest) > 1:
-                            found = next((item for item in items if item["metadata"]["name"] == rest[1]), None)
-        body = json.dumps(found or {"kind": "Status", "code": 404}).encode()
-        self.send_response(200 if found else 404)
-        self.send_header("Content-Type", "application/json")
-        self.send_header("Content-Length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body)
-
-    # A plan only sends patches as dry runs.
-    def do_PATCH(self):
-        self.rfile.read(int(self.headers["Content-Length"]))
-        self.do_GET()
-
-    def log_message(self, *arguments): pass
-
-http.server.ThreadingHTTPServer(("127.0.0.1", 7443), Api).serve_forever()
-"""
-
 
 def version() -> str:
     """Return the version that the archive's top file is for."""
@@ -110,9 +63,17 @@ def version() -> str:
     return match[1]
 
 
+def is_since(*release: int) -> bool:
+    return tuple(map(int, version().partition("-")[0].split("."))) >= release
+
+
+def read_file(path: str) -> str:
+    return Path(ARCHIVE, "salt", path).read_text()
+
+
 def needs_old_salt() -> bool:
     """Return whether the archive's version of MetalK8s runs Salt 3002."""
-    return int(version().partition(".")[0]) < 134
+    return not is_since(134)
 
 
 def objects() -> dict[str, dict[str, list[dict[str, Any]]]]:
@@ -124,7 +85,8 @@ def objects() -> dict[str, dict[str, list[dict[str, Any]]]]:
             "metadata": {
                 "name": name,
                 "labels": {"metalk8s.scality.com/version": version(), **labels},
-            }
+            },
+            "spec": {},
         }
 
     def service(name: str) -> dict[str, Any]:
@@ -142,10 +104,10 @@ def objects() -> dict[str, dict[str, list[dict[str, Any]]]]:
             "annotations": {"metalk8s.scality.com/cluster-version": version()},
         }
     }
-    roles = ("master", "etcd")
+    roles = ("master", "etcd", "infra")
     return {
         "v1": {
-            "Node": [node(BOOTSTRAP, "bootstrap", "infra", *roles), node(NEW, *roles)],
+            "Node": [node(BOOTSTRAP, "bootstrap", *roles), node(NEW, *roles)],
             "Namespace": [namespace],
             "Endpoints": [service("salt-master"), service("repositories")],
             "ConfigMap": [],
@@ -161,7 +123,9 @@ def configuration() -> dict[str, Any]:
     """Return the options of MetalK8s's master that its pillars and this project use."""
     return {
         "interface": "127.0.0.1",
-        "auto_accept": True,
+        "worker_threads": 1,
+        "enable_fqdns_grains": False,
+        "grains_cache": True,
         "log_level": "error",
         "grains": SYSTEM,
         "ext_pillar_first": True,
@@ -192,7 +156,7 @@ def bootstrap_file() -> dict[str, Any]:
 def kubeconfig() -> dict[str, Any]:
     """Return a kubeconfig for the fake API."""
     context = {"name": "x", "context": {"cluster": "x", "user": "x"}}
-    cluster = {"name": "x", "cluster": {"server": "http://127.0.0.1:7443"}}
+    cluster = {"name": "x", "cluster": {"server": "http://127.0.0.1:6443"}}
     user = {"name": "x", "user": {}}
     return {
         "apiVersion": "v1", "kind": "Config", "current-context": "x",
@@ -213,13 +177,35 @@ def copy_extension(host: BootstrapHost, scratch: Path) -> dict[str, Any]:
     return {"file_roots": {saltenv: [f"{OURS}/salt-3002"]}, "metalk8s_expand_tree": OURS}
 
 
+def add_fakes(host: BootstrapHost) -> None:
+    """Replace the modules that reach other machines, and add the runner ``archive``."""
+    tree = host.path(f"/srv/scality/metalk8s-{version()}/salt")
+    for name in ("saltutil.py", "metalk8s_etcd.py"):
+        shutil.copy(FAKES / name, tree / "_modules")
+    ours = host.path(OURS)
+    runner = "_runners/archive.py"
+    shutil.copy(FAKES / "archive.py", ours / "salt" / runner)
+    if needs_old_salt():
+        (ours / thin_plugins.HEADER).parent.mkdir(parents=True)
+        shutil.copy(ROOT / thin_plugins.HEADER, ours / thin_plugins.HEADER)
+        (ours / thin_plugins.TREE / runner).write_text(thin_plugins.render_plugin(ours, runner))
+        # MetalK8s has this in the configuration of its minions, which an orchestration reads.
+        host.path("/etc/salt/minion.d").mkdir()
+        host.path("/etc/salt/minion.d/99-metalk8s.conf").write_text("use_superseded: [module.run]")
+    host.path("/run/fakes").mkdir()
+    for name in ("up", "unready"):
+        host.path(f"/run/fakes/{name}").touch()
+    key = ("-newkey", "ed25519", "-nodes", "-keyout", "/run/fakes/proxy.pem")
+    host.run("openssl", "req", "-x509", *key, "-subj", "/CN=proxy", "-out", "/run/fakes/proxy.pem")
+
+
 @pytest.fixture(scope="module")
 def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BootstrapHost]:
     """Start a master that serves the archive, with the plugins of both projects."""
     empty = tmp_path_factory.mktemp("empty")
     saltenv = f"metalk8s-{version()}"
     programs = old_salt.find_programs() if needs_old_salt() else None
-    with bootstrap_host.started(empty, old_salt=programs) as started:
+    with bootstrap_host.started(empty, old_salt=programs, runs_salt=False) as started:
         for name in ("salt", "pillar"):
             destination = started.path(f"/srv/scality/{saltenv}/{name}")
             shutil.rmtree(destination, ignore_errors=True)
@@ -238,14 +224,23 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BootstrapHost]:
             started.path(path).write_text(json.dumps(content))
         roots = started.path("/etc/salt/master.d/99-metalk8s-roots.conf")
         roots.write_text(bootstrap_host.roots(version()))
-        api = started.start(sys.executable, "-c", API, json.dumps(objects()))
+        add_fakes(started)
+        api = started.start(
+            sys.executable, "-c", (FAKES / "api.py").read_text(), json.dumps(objects())
+        )
+        master = started.start(*started.in_container("salt-master"))
         try:
-            started.restart_master()
             call(started, "saltutil.sync_all", f"saltenv={saltenv}")
             yield started
         finally:
-            api.kill()
-            api.wait(30)
+            for process in (api, master):
+                process.kill()
+                process.wait(30)
+
+
+@pytest.fixture(scope="module")
+def results(host: BootstrapHost) -> Any:
+    return call(host, "archive.run", "cp-2", NEW)
 
 
 def call(host: BootstrapHost, function: str, *arguments: str) -> Any:
@@ -257,26 +252,12 @@ def call(host: BootstrapHost, function: str, *arguments: str) -> Any:
     return json.loads(result.stdout[start.start() :])
 
 
-@pytest.mark.parametrize("minion", [BOOTSTRAP, NEW])
-def test_pillar_of_node_compiles(host: BootstrapHost, minion: str) -> None:
-    grains = [f"{name}={value}" for name, value in {**SYSTEM, "id": minion}.items()]
-    pillar = call(host, "pillar.show_pillar", minion, f"pillarenv=metalk8s-{version()}", *grains)
+def test_pillar_of_node_compiles(host: BootstrapHost) -> None:
+    grains = [f"{name}={value}" for name, value in {**SYSTEM, "id": NEW}.items()]
+    pillar = call(host, "pillar.show_pillar", NEW, f"pillarenv=metalk8s-{version()}", *grains)
     assert "_errors" not in pillar, pillar["_errors"]
     assert "master" in pillar["metalk8s"]["nodes"][NEW]["roles"]
     assert pillar["networks"]["control_plane"]["cidr"] == ["192.0.2.0/24"]
-
-
-def test_deployment_renders_with_the_extension_loaded(host: BootstrapHost) -> None:
-    pillar = json.dumps({"orchestrate": {"node_name": NEW}})
-    arguments = (DEPLOYMENT, f"saltenv=metalk8s-{version()}", f"pillar={pillar}")
-    [states] = call(host, "state.orchestrate_show_sls", *arguments).values()
-    assert isinstance(states, dict), states
-    assert {"Cordon the node", "Run the highstate", "Uncordon the node"} <= set(states)
-
-
-def test_extension_and_metalk8s_are_both_loaded(host: BootstrapHost) -> None:
-    assert call(host, "metalk8s_expand.trees")["library"].endswith("utils/metalk8s_expand")
-    assert "metalk8s_saltutil.wait_minions" in call(host, "doc.runner")
 
 
 def test_manifest_has_the_version_of_the_cluster(host: BootstrapHost) -> None:
@@ -294,3 +275,203 @@ def test_plan_has_all_adjustments(host: BootstrapHost) -> None:
         "skipped_uncordon": ["Uncordon the node"],
     }, plan["warnings"]
     assert not [warning for warning in plan["warnings"] if "kube-controller-manager" in warning]
+
+
+def list_calls(job: Any, function: str) -> list[Any]:
+    return [each for each in job["calls"] if each["function"] == function]
+
+
+def list_applied_sls(job: Any) -> list[str]:
+    return [sls for each in list_calls(job, "state.sls") for sls in each["arg"][0].split(",")]
+
+
+def has_sls(name: str) -> bool:
+    path = Path(ARCHIVE, "salt", *name.split("."))
+    return path.with_suffix(".sls").is_file() or (path / "init.sls").is_file()
+
+
+@pytest.mark.parametrize("name", ["new", "prepared"])
+def test_adjusted_deployment_disturbs_nothing(results: Any, name: str) -> None:
+    job = results[name]
+    assert (results["warnings"], job["problems"]) == ([], [])
+
+    [highstate] = list_calls(job, "state.highstate")
+    assert (highstate["target"], highstate["timeout"]) == (NEW, 300)
+    assert [each["target"] for each in list_calls(job, "mine.update")] == [NEW]
+    assert list_calls(job, "ps.pkill") == []
+    nested = [each["target"] for each in list_calls(job, "state.orchestrate")]
+    assert ["metalk8s.orchestrate.register_etcd"] in nested
+    # The states that require the no-ops have run.
+    assert [releases.CONTROL_PLANE_INGRESS.name] in nested
+    patches = list_calls(job, "PATCH")
+    assert {each["target"] for each in patches} <= {f"api/v1/nodes/{NEW}"}
+    cordons = [each["spec"]["unschedulable"] for each in patches if "spec" in each]
+    assert cordons == ([True] if name == "new" else [])
+    for annotation in (releases.IN_PROGRESS_ANNOTATION, releases.APPLIED_VERSION_ANNOTATION):
+        assert (annotation in json.dumps(patches)) == is_since(133, 0, 14)
+
+
+def test_preparation_sets_up_only_the_host(results: Any) -> None:
+    job = results["preparation"]
+    assert job["problems"] == []
+
+    assert {each["target"] for each in job["calls"]} == {"cp-2"}
+    applied = list_applied_sls(job)
+    assert {"metalk8s.roles.minion", releases.KUBELET_PACKAGES.name} <= set(applied)
+    assert all(map(has_sls, applied))
+    assert list_calls(job, "metalk8s_saltutil.accept_minion") == []
+    [check] = list_calls(job, "metalk8s_checks.node")
+    assert (check["ssh"], check["kwarg"]["roles"]) == (True, DECLARED["cp-2"]["roles"])
+
+
+def test_preparation_pulls_the_images_of_the_release(results: Any) -> None:
+    [pull] = list_calls(results["preparation"], "state.high")
+    images = json.loads(read_file(deployment.VERSIONS_FILE))["images"]
+    expected = ["node-problem-detector", "pause"] if is_since(133, 0, 12) else ["pause"]
+
+    assert [state["containerd"][1]["name"] for state in pull["kwarg"]["data"].values()] == [
+        f"{deployment.REGISTRY}/metalk8s-{version()}/{name}:{images[name]['version']}"
+        for name in expected
+    ]
+
+
+def test_preparation_leaves_out_nothing_that_a_prepared_host_skips(results: Any) -> None:
+    new, prepared, preparation = (
+        set(list_applied_sls(results[name])) for name in ("new", "prepared", "preparation")
+    )
+
+    assert new - prepared == {"metalk8s.roles.minion", "metalk8s.salt.minion.configured"}
+    assert new - prepared <= preparation
+    assert not any(each.get("ssh") for each in results["prepared"]["calls"])
+
+
+def test_requirements_for_hosts_are_read() -> None:
+    cluster = mock.Mock()
+    cluster.files.read_yaml = lambda path, _: yaml.safe_load(read_file(path))
+
+    found = deployment.MetalK8s().read_host_requirements(cluster, version(), dict)
+
+    assert ("containerd" if is_since(133) else "containerd.io") in (found.packages or ())
+    assert found.services == ("firewalld",)
+    assert (found.sysctls or {})["net.ipv4.ip_forward"] == "1"
+    assert found.repository_port == 8080
+    ports = {port.port for port in found.get_ports(["master", "etcd"])}
+    assert {2379, 2380, 6443, 7443, 10250} <= ports
+    assert found.systems["rocky"] == (("8", "9") if is_since(134) else ("8",))
+    kubelet = deployment.INSTALLER.read_kubelet_version(cluster, version())
+    assert kubelet and found.package_sets["8"].versions["kubelet"].startswith(kubelet)
+
+
+def test_names_are_those_of_the_release() -> None:
+    optional = {
+        releases.NETWORK_PEERS: is_since(133, 0, 12),
+        releases.ROCKY_GRAINS: not is_since(134),
+        releases.M2CRYPTO: not is_since(134),
+        releases.OPTIONAL_ROLES["registry"]: is_since(136),
+    }
+    names = [each for each in vars(releases).values() if isinstance(each, releases.Sls)]
+    expected = {**dict.fromkeys(names, True), **optional}
+    assert {sls: has_sls(sls.name) for sls in expected} == expected
+    assert read_file(proxies.TEMPLATE)
+
+    add_ons = Path(ARCHIVE, "salt/metalk8s/addons")
+    monitor = "".join(path.read_text() for path in add_ons.glob("node-[pw]*/deployed/*.sls"))
+    newer, older = releases.NETWORK_CONDITIONS
+    assert (newer in monitor) == is_since(133, 0, 15)
+    assert (older in monitor) == (is_since(133, 0, 12) and not is_since(133, 0, 15))
+    assert (releases.NETWORK_TAINT in monitor) == is_since(133, 0, 13)
+
+
+def build_failure(minion_return: object) -> dict[str, Any]:
+    """Return the result of an orchestration whose job on the new node has failed like this."""
+    state = {
+        "result": False, "comment": f"Run failed on minions: {NEW}", "name": "a", "__run_num__": 0,
+        "changes": {"out": "highstate", "ret": {NEW: minion_return}},
+    }  # fmt: skip
+    return {"data": {"boot_master": {"salt_|-a_|-a_|-state": state}}, "retcode": 1}
+
+
+def find_hint(minion_return: object) -> str:
+    rules = deployment.TRAITS.failure_rules
+    return str(explain_failure(build_failure(minion_return), NEW, "1", rules)[1])
+
+
+def load_plugin(path: str, functions: dict[str, Any]) -> dict[str, Any]:
+    """Return the globals of one of MetalK8s's plugins, which can call only these functions."""
+    dunders = {"__pillar__": {}, "__grains__": {"id": NEW}, "__opts__": {"test": False}}
+    names = {**dunders, "__salt__": functions}
+    return runpy.run_path(str(Path(ARCHIVE, "salt", path)), names)
+
+
+@pytest.mark.parametrize("service", deployment.TRAITS.required_services)
+def test_failure_for_an_unready_service_is_retried(results: Any, service: str) -> None:
+    errors = results[service]
+    failure = find_first_failure(build_failure(errors))
+
+    assert failure and re.search(deployment.TRAITS.no_endpoint_pattern, failure.text), errors
+    assert "reason=Unhealthy" in find_hint(errors)
+
+
+@pytest.mark.parametrize(
+    ("check", "hint"),
+    [
+        ("packages", "dnf remove podman-4.9.4"),
+        ("services", "systemctl disable --now firewalld"),
+        ("ports", "systemctl status 42"),
+        ("containerd_filesystem", "mount a new XFS"),
+        ("route", "add a default route"),
+    ],
+)
+def test_failed_check_of_the_host_gets_its_hint(check: str, hint: str) -> None:
+    functions: dict[str, Any] = {
+        "pkg.list_pkgs": lambda **_: {"podman": [{"version": "4.9.4"}]},
+        "service.status": lambda _: True,
+        "metalk8s_network.get_listening_processes": lambda: {
+            "10250": {"0.0.0.0": {"name": "httpd", "pid": 42}}
+        },
+        "metalk8s_network.routes": list,
+        "cmd.run_all": lambda _: {"retcode": 0, "stdout": "Filesystem Type /dev/sda xfs"},
+        "xfs.info": lambda _: {"naming": {"ftype": "0"}},
+    }
+    checks = load_plugin("_modules/metalk8s_checks.py", functions)
+    for name in ("packages", "services", "ports", "containerd_filesystem"):
+        functions[f"metalk8s_checks.{name}"] = checks[name] if name == check else lambda **_: True
+
+    error = checks["node"](
+        raises=False,
+        conflicting_packages=["podman"],
+        conflicting_services=["firewalld"],
+        listening_process={"10250": {"expected": "kubelet"}},
+        service_cidr="10.96.0.0/12" if check == "route" else None,
+    )
+
+    assert hint in find_hint([error])
+
+
+def test_failed_download_gets_the_hint_about_the_repositories() -> None:
+    functions = {"cri.available": lambda _: False, "cri.pull_image": lambda _: None}
+    pull = load_plugin("_states/containerd.py", functions)["image_managed"]("pause")
+    repositories = re.findall(r"'([\w-]+)': {\s+'humanname'", read_file("metalk8s/map.jinja"))
+    # dnf writes this text, but MetalK8s names the repositories.
+    errors = [f"Failed to download metadata for repo '{name}'" for name in repositories]
+
+    assert errors
+    for error in (pull["comment"], *errors):
+        assert "app=repositories" in find_hint([error])
+
+
+@pytest.mark.parametrize("accepted", [{"success": False}, {"success": True}, None])
+def test_absent_minion_gets_the_hint_about_its_ports(accepted: object) -> None:
+    functions = {"salt.cmd": lambda *_: accepted, "manage.up": list}
+    runner = load_plugin("_runners/metalk8s_saltutil.py", functions)
+    runner["wait_minions"].__globals__["__opts__"].update(conf_file="", timeout=1)
+
+    with (
+        mock.patch("salt.client.get_local_client") as get_client,
+        mock.patch("time.sleep"),
+        pytest.raises(CommandExecutionError) as caught,
+    ):
+        get_client.return_value.cmd.return_value = {NEW: False}
+        runner["accept_minion" if accepted else "wait_minions"](NEW)
+
+    assert "TCP 4505" in find_hint([str(caught.value)])
