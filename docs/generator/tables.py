@@ -86,10 +86,10 @@ def render_versions() -> str:
         for row in SHIPPED
     ]
     introduction = (
-        "These are the known releases of MetalK8s, with the software that they ship. Python and the"
-        " client are those of the Salt master; the client of 130 to 133 is inferred. A newer"
-        " release is accepted and shown as unknown, but is not supported. **Nothing has been tested"
-        " on a complete MetalK8s installation or on Rocky Linux.**"
+        "These releases of MetalK8s are supported, and so is every later patch release of their"
+        " series. Python and the client are those of the Salt master. A newer series is accepted"
+        " and shown as unknown, but is not supported. The [requirements](requirements.md#metalk8s)"
+        " say what has been tested."
     )
     return f"## Supported versions\n\n{introduction}\n\n{format_table(head, rows)}"
 

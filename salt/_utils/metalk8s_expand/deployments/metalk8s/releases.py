@@ -11,7 +11,6 @@ only if the saltenv has it.
 
 from __future__ import annotations
 
-import re
 from typing import NamedTuple
 
 from metalk8s_expand.cluster.nodes import roles
@@ -73,21 +72,11 @@ APPLIED_VERSION_ANNOTATION = "metalk8s.scality.com/version-applied"
 UPGRADE_SCRIPT = "/srv/scality/metalk8s-{version}/upgrade.sh"
 DOWNGRADE_SCRIPT = "/srv/scality/metalk8s-{newest}/downgrade.sh --destination-version {version}"
 
-# The newest patch release of each series that was checked. This only informs the operator.
-KNOWN_RELEASES = {
-    "128.0": 3,
-    "129.0": 2,
-    "130.0": 4,
-    "131.0": 11,
-    "132.0": 3,
-    "133.0": 18,
-    "134.0": 5,
-}
+# Every patch release of these is supported. This only informs the operator.
+SUPPORTED_SERIES = ("128.0", "129.0", "130.0", "131.0", "132.0", "133.0", "134.0")
 
 
 def is_known_release(version: str) -> bool:
-    """Return whether the table covers this version. It never covers a pre-release."""
-    match = re.fullmatch(r"(\d+\.\d+)\.(\d+)", version)
-    if not match or match[1] not in KNOWN_RELEASES:
-        return False
-    return int(match[2]) <= KNOWN_RELEASES[match[1]]
+    """Return whether this is a release of a supported series. A pre-release is not."""
+    series, _, patch = version.rpartition(".")
+    return series in SUPPORTED_SERIES and patch.isdecimal()

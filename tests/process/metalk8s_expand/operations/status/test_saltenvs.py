@@ -112,9 +112,9 @@ def test_absent_disruption_needs_no_adjustment(metalk8s):
 
 
 @mock.patch.object(saltenv_inspector, "inspect_deployment", lambda *_: ADJUSTED)
-def test_only_metalk8s_saltenvs_are_listed_and_newer_releases_are_unknown(metalk8s):
-    expected = dict.fromkeys(("128.0.1", "133.0.18", "134.0.5"), True)
-    expected |= dict.fromkeys(("127.0.1", "134.0.99", "134.1.0", "134.0.0-dev", "next"), False)
+def test_only_metalk8s_saltenvs_are_listed_and_other_series_are_unknown(metalk8s):
+    expected = dict.fromkeys(("128.0.1", "133.0.18", "134.0.7", "134.0.99"), True)
+    expected |= dict.fromkeys(("127.0.1", "134.1.0", "134.0.0-dev", "next"), False)
     for version in expected:
         add_saltenv(metalk8s, f"metalk8s-{version}")
     add_saltenv(metalk8s, "solution-1.0")
