@@ -342,7 +342,7 @@ def restart(cluster: ClusterContext, node_obj: NodeObject, clock: Clock) -> obje
     reaches the API through that proxy, and the API does not return.
     """
     name = get_name(node_obj)
-    sls = _resolve_sls(cluster, node_obj)
+    sls = releases.API_PROXY.name
     arguments = [sls, {"__kwarg__": True, "saltenv": get_saltenv(node_obj)}]
     # A busy minion can miss Salt's query for the running job, although the state goes on.
     returns = cluster.minions(resends=False).run_job(
@@ -357,7 +357,7 @@ def restart(cluster: ClusterContext, node_obj: NodeObject, clock: Clock) -> obje
             RESTART_TIMEOUT_S,
             node=name,
             code="api-proxy-not-ready",
-            hint=build_repair_hint(cluster, node_obj),
+            hint=build_repair_hint(node_obj),
         )
         wait_until(wait, lambda: find_api_problems(cluster.kube), clock)
     if was_rejected(job_return) and not is_restarting(node_obj):
@@ -382,9 +382,9 @@ def was_rejected(job_return: object) -> bool:
     return job_return is not None and not isinstance(job_return, Mapping)
 
 
-def build_repair_hint(cluster: ClusterContext, node_obj: NodeObject) -> Hint:
+def build_repair_hint(node_obj: NodeObject) -> Hint:
     """Return the hint for a node that the restart of its proxy has cut off."""
-    sls = _resolve_sls(cluster, node_obj)
+    sls = releases.API_PROXY.name
     return Hint(
         "fix the cause, and apply the proxy's state again: ",
         Command(f"salt {get_name(node_obj)} state.sls {sls} saltenv={get_saltenv(node_obj)}"),
@@ -410,10 +410,6 @@ def mark_restarting(kube: Kube, name: str, unready_pods: Collection[str]) -> Non
 
 def unmark_restarting(kube: Kube, name: str) -> None:
     kube.merge_patch_node(name, {"metadata": {"annotations": {RESTART_ANNOTATION: None}}})
-
-
-def _resolve_sls(cluster: ClusterContext, node_obj: NodeObject) -> str:
-    return releases.API_PROXY.resolve(cluster.files.has_sls, get_labels(node_obj)[VERSION_LABEL])
 
 
 def get_saltenv(node_obj: NodeObject) -> str:

@@ -257,7 +257,7 @@ class Restarts:
     def _describe_broken(self, name: str) -> Problem:
         message = Hint(
             "it is not Ready since the restart of its API proxy, so no other proxy is restarted; ",
-            metalk8s_proxies.build_repair_hint(self._run.cluster, self._proxies.nodes[name]),
+            metalk8s_proxies.build_repair_hint(self._proxies.nodes[name]),
             "; if the node is down for another reason, run this on the bootstrap node, then"
             " the same command again: ",
             Command(f"kubectl annotate node {name} {metalk8s_proxies.RESTART_ANNOTATION}-"),
