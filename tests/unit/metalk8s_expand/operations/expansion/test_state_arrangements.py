@@ -109,6 +109,14 @@ def test_unknown_registration_adds_a_voter_and_keeps_other_adjustments(metalk8s,
     assert plan_with(metalk8s, (REGISTRATION, "    - peer_urls:", new)) == (VOTER, 1)
 
 
+def test_health_check_outside_the_registration_rules_out_a_learner(metalk8s):
+    check = "Check etcd cluster health:\n  module.run: [metalk8s_etcd.check_etcd_health: []]\n"
+
+    assert plan_with(
+        metalk8s, (DEPLOYMENT, "Cordon the node:\n", f"{check}Cordon the node:\n")
+    ) == (VOTER, 1)
+
+
 def test_registration_of_releases_before_134_gets_a_learner(metalk8s):
     wrapper = (REGISTRATION, "module.run:", "metalk8s.module_run:\n    - attempts: 31")
 

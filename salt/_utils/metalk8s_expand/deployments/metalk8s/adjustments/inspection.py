@@ -277,7 +277,9 @@ def _check_registration(renderer: SlsRenderer) -> str:
         states = _render(renderer, known_states.REGISTRATION_SLS, is_minion_up=True)
     except DeployError as error:
         return error.message
-    unknown = list(find_unknown(states))
+    unknown = min(
+        (list(find_unknown(states, each)) for each in known_states.REGISTRATIONS), key=len
+    )
     return _explain(unknown) if unknown or known_states.ADD_MEMBER not in states else ""
 
 

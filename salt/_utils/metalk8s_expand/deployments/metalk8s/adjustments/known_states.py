@@ -46,16 +46,15 @@ _ANY = object()
 _SCHEDULING = {"order", "require", "require_in", "failhard", "retry", "timeout"}
 
 # The arguments of each state function under one ID.
-_Row = Mapping[str, Mapping[str, object]]
+_Functions = Mapping[str, Mapping[str, object]]
 _NODE = {"tgt": SAMPLE_NAME}
 _SSH = {**_NODE, "ssh": True, "roster": _ANY}
 _GRAINS = {"sls": ["metalk8s.node.grains"], "saltenv": _ANY}
 _WAIT = {"name": "metalk8s_saltutil.wait_minions", **_NODE, "expected_salt_version": _ANY}
 _SSH_FUNCTION = "metalk8s.saltutil_cmd"
-_HEALTH_CHECK = {"metalk8s_etcd.check_etcd_health": _ANY}
 
 # These install a minion. They are only rendered if the node has none that responds.
-OVER_SSH: Mapping[str, _Row] = {
+OVER_SSH: Mapping[str, _Functions] = {
     # Before 134.
     "Install python36": {_SSH_FUNCTION: {"name": _ANY, RAW_SHELL: True, **_SSH}},
     "Set grains ssh": {"salt.state": {**_GRAINS, **_SSH}},
@@ -64,7 +63,7 @@ OVER_SSH: Mapping[str, _Row] = {
     INSTALL_MINION: {"salt.state": {"sls": ["metalk8s.roles.minion"], "saltenv": _ANY, **_SSH}},
 }
 # These set up that minion, and need no Node.
-ON_MINION: Mapping[str, _Row] = {
+ON_MINION: Mapping[str, _Functions] = {
     "Wait minion available ssh": {"salt.runner": _WAIT},
     SYNC: {"salt.function": {"name": "saltutil.sync_all", "kwarg": _ANY, **_NODE}},
     # Since 130.0.4.
@@ -84,7 +83,7 @@ ON_MINION: Mapping[str, _Row] = {
         "salt.runner": _WAIT,
     },
 }
-_TABLE: Mapping[str, _Row] = {
+_DEPLOYMENT: Mapping[str, _Functions] = {
     **OVER_SSH,
     ACCEPT_KEY: {"salt.runner": {"name": "metalk8s_saltutil.accept_minion", "minion": SAMPLE_NAME}},
     **ON_MINION,
@@ -92,14 +91,6 @@ _TABLE: Mapping[str, _Row] = {
     REGISTER: {
         "salt.runner": {"name": "state.orchestrate", "mods": [REGISTRATION_SLS], "pillar": _ANY}
     },
-    # This adds nothing if the peer URL is in the member list, even as a learner.
-    ADD_MEMBER: {
-        "metalk8s_etcd.member_present": {
-            "name": SAMPLE_NAME,
-            "peer_urls": [format_peer_url(SAMPLE_ADDRESS)],
-        }
-    },
-    "Check etcd cluster health": {"module.run": _HEALTH_CHECK},
     UNCORDON: {"metalk8s_cordon.node_uncordoned": {"name": SAMPLE_NAME}},
     KILL: {
         "salt.function": {
@@ -119,14 +110,22 @@ _TABLE: Mapping[str, _Row] = {
         }
     },
 }
-_BEFORE_134: Mapping[str, _Row] = {
-    "Check etcd cluster health": {
-        "metalk8s.module_run": {**_HEALTH_CHECK, "attempts": _ANY, "sleep_time": _ANY}
-    },
+# This adds nothing if the peer URL is in the member list, even as a learner.
+_ENSURE_MEMBER: _Functions = {
+    "metalk8s_etcd.member_present": {
+        "name": SAMPLE_NAME,
+        "peer_urls": [format_peer_url(SAMPLE_ADDRESS)],
+    }
 }
+_HEALTH_CHECK = dict.fromkeys(("metalk8s_etcd.check_etcd_health", "attempts", "sleep_time"), _ANY)
+# The states of ``REGISTRATION_SLS``, since 134 and before.
+REGISTRATIONS = [
+    {ADD_MEMBER: _ENSURE_MEMBER, "Check etcd cluster health": {function: _HEALTH_CHECK}}
+    for function in ("module.run", "metalk8s.module_run")
+]
 
 
-def find_unknown(states: States) -> dict[str, Any]:
+def find_unknown(states: States, table: Mapping[str, _Functions] = _DEPLOYMENT) -> dict[str, Any]:
     """Return the states that are not in the table, or differ from their row."""
     declared = {state_id: dict(list_declarations(state)) for state_id, state in states.items()}
     if any("use" in arguments for each in declared.values() for arguments in each.values()):
@@ -135,11 +134,11 @@ def find_unknown(states: States) -> dict[str, Any]:
     return {
         state_id: states[state_id]
         for state_id, functions in declared.items()
-        if not any(_matches(functions, table.get(state_id)) for table in (_TABLE, _BEFORE_134))
+        if not _matches(functions, table.get(state_id))
     }
 
 
-def _matches(functions: _Row, row: _Row | None) -> bool:
+def _matches(functions: _Functions, row: _Functions | None) -> bool:
     if row is None or functions.keys() != row.keys():
         return False
     return all(
