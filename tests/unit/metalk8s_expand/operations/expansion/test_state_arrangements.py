@@ -60,6 +60,7 @@ def add_state(state):
         ("kind: Deployment", "kind: Deployment\n    - system.reboot: []", NO_DNS, 2),
         ("uncordoned:\n    - name: {{ node }}", "uncordoned:\n    - name: boot", NO_UNCORDON, 1),
         ("[metalk8s.orchestrate.register_etcd]", "[metalk8s.other]", VOTER, 1),
+        ("salt: Install etcd node", "salt: Refresh the mine", VOTER, 1),
         (PATTERN, PATTERN + "\n    - retry: {attempts: 2}\n    - timeout: 5", {}, 0),
     ],
 )
@@ -76,6 +77,7 @@ def test_state_that_differs_from_its_row_runs_with_a_warning(metalk8s, old, new,
         ("cmd.run: [name: kubectl uncordon boot]", NO_UNCORDON, 1),
         ("metalk8s_kubernetes.object_updated: [patch: {unschedulable: false}]", NO_UNCORDON, 1),
         ("module.run: [metalk8s_etcd.check_etcd_health: []]", VOTER, 1),
+        ("salt.runner: [name: site.uncordon_node, arg: [boot]]", NO_UNCORDON, 1),
         (f"salt.function: [use: [salt: {KILL}]]", NO_KILL | NO_DNS | NO_UNCORDON | VOTER, 4),
     ],
 )
@@ -89,6 +91,7 @@ def test_added_state_causes_a_warning_if_it_may_disrupt(metalk8s, state, changed
         ("# Not CoreDNS.\n{{ coredns.cluster_domain }}: cmd.run", {}, 0),
         ("kubectl rollout restart deployment coredns: cmd.run", {}, 2),
         ("etcdctl member add: cmd.run", VOTER, 1),
+        ("include: [site.etcd]", NO_UNCORDON | VOTER, 4),
         (f"a: {{{NESTED}}}", NO_UNCORDON | VOTER, 4),
     ],
 )

@@ -230,7 +230,7 @@ def _inspect_roles(files: FileServer, renderer: SlsRenderer, node: NodeSpec) -> 
     unknown = [*find_unknown(down).items(), *find_unknown(up).items()]
     known = {*down, *up}.difference(dict(unknown))
     reason = ""
-    if REGISTER in known and (reason := _check_registration(renderer)):
+    if REGISTER in known and (reason := _check_registration(renderer, {**down, **up}[REGISTER])):
         known.remove(REGISTER)
         unknown.append((REGISTER, {**down, **up}[REGISTER]))
     texts = [(key, _describe(files, node.version, key, state)) for key, state in unknown]
@@ -271,8 +271,12 @@ def _render(renderer: SlsRenderer, sls: str, is_minion_up: bool) -> States:
     return renderer.render(sls, runner_results)
 
 
-def _check_registration(renderer: SlsRenderer) -> str:
+def _check_registration(renderer: SlsRenderer, state: object) -> str:
     """Return why the nested orchestration might not leave a learner alone, or ""."""
+    required = [arguments.get("require") or () for _, arguments in list_declarations(state)]
+    if not any({"salt": known_states.INSTALL_ETCD} in each for each in required):
+        # Its health check would wait for a learner that has not started.
+        return _explain([REGISTER])
     try:
         states = _render(renderer, known_states.REGISTRATION_SLS, is_minion_up=True)
     except DeployError as error:
@@ -291,12 +295,15 @@ def _describe(files: FileServer, version: str, state_id: str, state: object) -> 
     environment = saltenv.format_saltenv(version)
     parts: list[object] = [state_id]
     for function, arguments in list_declarations(state):
-        if function == "salt.runner" and (mods := arguments.get("mods") or arguments.get("arg")):
-            arguments.pop("name", None)
-            names = [
-                sls for sls in re.findall(r"[\w.-]+", str(mods)) if files.has_sls(sls, environment)
-            ]
-            parts += [_UNRELATED_SOURCE.sub("", files.read_sls(sls, environment)) for sls in names]
+        mods = arguments.get("mods") or arguments.get("arg")
+        if mods and re.match(_ORCHESTRATION, str(arguments.get("name"))):
+            words = re.findall(r"[\w.-]+", str(mods))
+            names = [sls for sls in words if files.has_sls(sls, environment)]
+            sources = [_UNRELATED_SOURCE.sub("", files.read_sls(sls, environment)) for sls in names]
+            parts += sources
+            # What it includes has not been read.
+            if not ("include:" in str(sources) and "etcd" in str([names, sources])):
+                del arguments["name"]
         parts += [
             function,
             *(item for item in arguments.items() if not item[0].startswith(_UNRELATED_ARGUMENTS)),
