@@ -63,8 +63,8 @@ MINION_ID = "/etc/salt/minion_id"
 METALK8S_MINION_CONFIG = MINION_CONFIG_DIRECTORY + "/99-metalk8s.conf"
 # Salt logs the difference when it rewrites a file, so this has the key of each renewed kubeconfig.
 MINION_LOG = "/var/log/salt/minion"
-# Matches the rotated logs too.
-MINION_LOGS = MINION_LOG + "*"
+# logrotate appends a number or a date.
+MINION_LOGS = (MINION_LOG, MINION_LOG + ".[0-9]*", MINION_LOG + "-[0-9]*")
 # At these console levels, systemd's journal and syslog get the same lines.
 VERBOSE_LOG_LEVELS = ("info", "profile", "debug", "trace", "garbage", "all")
 # MetalK8s's plugin for sos copies the minion's logs into these.
@@ -124,7 +124,7 @@ AMBIGUOUS_PATHS = (
     "/run/fluent-bit",
     SALT_SSH_DIRECTORIES,
     THIN_DIRECTORY,
-    MINION_LOGS,
+    *MINION_LOGS,
     # A job that is killed while it writes a file leaves the new content here.
     "/tmp/__salt.tmp.*",
 )
@@ -1548,7 +1548,7 @@ def report_remaining_logs(host: Host, is_node: bool) -> None:
     """Name the copies of the minion's log that are not ours to delete."""
     copies = host.glob(SOS_REPORTS)
     if not is_node:
-        copies += host.glob(MINION_LOGS)
+        copies += [path for pattern in MINION_LOGS for path in host.glob(pattern)]
     log_file = read_minion_option(host, "log_file") or MINION_LOG
     if os.path.islink(host.add_root(log_file)):
         log_file = host.strip_root(os.path.realpath(host.add_root(log_file)))

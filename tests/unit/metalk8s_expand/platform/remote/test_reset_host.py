@@ -148,6 +148,15 @@ def test_copies_that_salt_has_made_of_keys_are_wiped(node: HostFiles) -> None:
     assert node.files() == KEPT
 
 
+def test_logs_of_other_minions_stay(node: HostFiles) -> None:
+    logs = {"/var/log/salt/minion2": "lines", "/var/log/salt/minion-archive/1": "lines"}
+    node.write(logs)
+
+    node.run_script()
+
+    assert node.files() == KEPT | logs.keys()
+
+
 def test_log_of_a_minion_does_not_make_a_host_a_node(blank: HostFiles) -> None:
     blank.write(KEY_COPIES)
 
