@@ -516,7 +516,7 @@ MEANINGS = {
         " are not recognized."
     ),
     "prepared-host-trusted": (
-        "The master accepts the minion of a prepared host, because a run was interrupted or 0.7.0"
+        "The master accepts the minion of a prepared host, because a job was interrupted or 0.7.0"
         " or earlier has prepared it."
     ),
     "prepared-master-registered": (

@@ -9,7 +9,7 @@ from metalk8s_expand.cluster.hosts import prepared_hosts
 def record_preparation(context, pillar, name, key="key"):
     """Without a minion ``key``, the preparation was interrupted before accepting one."""
     node = settings.parse(pillar).node(name)
-    prepared_hosts.mark_started(context, node)
+    prepared_hosts.mark_started(context, node, None)
     if key:
         context.keys().add(name, key)
         prepared_hosts.mark_finished(context, node, None)

@@ -9,6 +9,7 @@ import pytest
 from metalk8s_expand.platform.salt import cache
 from tests.simulation.cluster import METALK8S
 from tests.simulation.machines import MINION
+from tests.simulation.outcomes import select_ours
 
 
 @pytest.fixture
@@ -79,6 +80,38 @@ def test_another_machine_is_never_trusted(site, change, skip):
     assert "stale-node-name-taken" in list_codes(result)
     assert not site.keys.accepted
     assert is_waiting(site, "w-2")
+
+
+def test_copy_is_not_prepared_in_place_of_the_host(operator, site):
+    site.machine("w-2").has_broken_minion = True
+    assert site.expand("w-2")["retcode"]
+    machine = site.machine("w-2")
+    machine.copied_key, machine.machine_id = machine.minion_key, "f" * 32
+
+    assert "stale-node-name-taken" in operator.run("expand w-2").codes
+    assert is_waiting(site, "w-2")
+
+
+def test_minion_of_another_host_is_never_stopped(operator, site):
+    prepare_like_0_7_0(site, "w-2")
+    site.ssh.impostors[site.addresses["w-2"]] = site.machine("w-1")
+
+    notes = site.prepare("w-2")["note_details"]
+
+    assert "minion-not-stopped" in {each["code"] for each in notes}
+    assert site.minions.find("w-1")
+    assert not site.keys.is_accepted("w-2")
+
+
+def test_advice_ends_the_trust_in_a_host_that_was_lost_during_its_job(operator, site):
+    site.declare("w-4")
+    site.when(lambda: site.keys.is_accepted("w-4"), lambda: site.power_off("w-4"))
+
+    notes = site.prepare("w-4")["note_details"]
+
+    [note] = [each for each in notes if each["code"] == "prepared-host-trusted"]
+    assert operator.run(select_ours(note["commands"])[0]).exit_code == 4
+    assert not site.keys.is_accepted("w-4")
 
 
 @pytest.mark.parametrize("operator", [METALK8S], indirect=True)

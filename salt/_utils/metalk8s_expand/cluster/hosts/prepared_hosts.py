@@ -18,6 +18,7 @@ from metalk8s_expand.cluster.nodes.presence import Preparation
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_name
+from metalk8s_expand.platform.messages import Hint, Problem, build_command, label_with_node
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 
@@ -56,10 +57,10 @@ def read(
     }
 
 
-def mark_started(cluster: ClusterContext, node: NodeSpec) -> None:
+def mark_started(cluster: ClusterContext, node: NodeSpec, machine_id: str | None) -> None:
     """Record that a host is about to be changed, and how a removal can reach it."""
     undeclared_nodes.save_manifest(cluster.opts, node)
-    _write(cluster, node, key=None, machine_id=None)
+    _write(cluster, node, None, machine_id)
 
 
 def mark_finished(cluster: ClusterContext, node: NodeSpec, machine_id: str | None) -> None:
@@ -70,6 +71,14 @@ def mark_finished(cluster: ClusterContext, node: NodeSpec, machine_id: str | Non
 def hold_keys(cluster: ClusterContext, names: Sequence[str]) -> None:
     with _explain_failure(cluster, names[0]):
         cluster.keys().hold(names)
+
+
+def describe_trusted(name: str) -> Problem:
+    message = Hint(
+        "it is not a node yet, but the master trusts its minion; to end that: ",
+        build_command("prepare", name),
+    )
+    return label_with_node("prepared-host-trusted", name, message)
 
 
 def forget(cluster: ClusterContext, name: str, keeps_contact: bool = False) -> None:
@@ -107,8 +116,8 @@ def _parse(record: Mapping[str, Any], verified_key: str | None) -> Preparation:
             tuple(map(str, record["roles"])),
             str(record["address"]),
             is_complete=verified_key is not None and record["key"] == verified_key,
-            key=str(record["key"] or ""),
-            machine_id=str(record.get("machine_id") or ""),
+            # Without that key, the name is free for any machine.
+            machine_id=str((verified_key and record.get("machine_id")) or ""),
         )
     except (KeyError, TypeError):
         return Preparation("", (), "", is_complete=False)

@@ -79,8 +79,7 @@ class Preparation:
     address: str
     # Whether it has finished, and the master still has the minion key from that time.
     is_complete: bool
-    # That key's fingerprint, and the host's machine ID. Each is empty if it was not recorded.
-    key: str = ""
+    # That of the host to which the master's key belongs. Empty if it was not recorded.
     machine_id: str = ""
 
     def has_other_machine_id(self, machine_id: str | None) -> bool:

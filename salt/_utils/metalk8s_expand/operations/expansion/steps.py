@@ -171,12 +171,11 @@ def reconnect_minion(expansion: Expansion, node: NodeSpec) -> Task[None]:
 
 def prepare_host(expansion: Expansion, node: NodeSpec) -> Task[None]:
     """Install software on the host, without joining it to the cluster."""
-    if expansion.plans[node.name].is_prepared:
-        # All that is left is to let it wait.
-        expansion.run.trusted_hosts[node.name] = node
-    elif expansion.plans[node.name].prepares_ahead:
+    node_plan = expansion.plans[node.name]
+    if node_plan.prepares_ahead:
         yield from _prepare_ahead(expansion, node)
-    else:
+    # A prepared host only has to wait again, which the end of the run sees to.
+    elif not node_plan.is_prepared:
         yield from run_orchestration(expansion, node, StepName.PREPARE, PREPARATION, dict)
     expansion.nodes[node.name].is_prepared = True
 
@@ -190,8 +189,9 @@ def _prepare_ahead(expansion: Expansion, node: NodeSpec) -> Task[None]:
     yield from deploy.wait_for_services(run, node, StepName.PREPARE, traits)
     # A host that has the cluster's secrets never counts as prepared.
     is_new = not expansion.nodes[node.name].is_former_node
+    machine_id = expansion.nodes[node.name].machine_id
     if is_new:
-        prepared_hosts.mark_started(run.cluster, node)
+        prepared_hosts.mark_started(run.cluster, node, machine_id)
         run.trusted_hosts[node.name] = node
     _set_up_salt_ssh(expansion, node)
     # The states depend on whether an earlier attempt has installed the minion.
@@ -200,7 +200,7 @@ def _prepare_ahead(expansion: Expansion, node: NodeSpec) -> Task[None]:
     # After a failure, the job may still be running and need the entry.
     roster.delete_entry(run.cluster.opts, node.name)
     if is_new:
-        prepared_hosts.mark_finished(run.cluster, node, expansion.nodes[node.name].machine_id)
+        prepared_hosts.mark_finished(run.cluster, node, machine_id)
 
 
 def _set_up_salt_ssh(expansion: Expansion, node: NodeSpec) -> None:

@@ -8,21 +8,26 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import starmap
 
-from metalk8s_expand.cluster.config.preflight import CheckName
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.hosts import minion_key, prepared_hosts, roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.preflight import trials
-from metalk8s_expand.operations.preflight.findings import Finding, PreflightResult
+from metalk8s_expand.operations.preflight.findings import (
+    Finding,
+    PreflightResult,
+    describe_other_machine,
+)
 from metalk8s_expand.operations.preflight.hosts import add_minion_checks
 from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.messages import Command, Hint, Problem, build_command, label_with_node
+from metalk8s_expand.platform.messages import Command, Hint, Problem, label_with_node
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.salt.minions import PING, RepeatedJob
 from metalk8s_expand.platform.ssh import process
+from metalk8s_expand.platform.ssh.process import ProcessResult
 from metalk8s_expand.platform.ssh.target import Target
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.steps import StepName
@@ -68,20 +73,20 @@ class Resumption:
         """Start the next minions, without waiting for them."""
         count = self._settings.ssh_parallel - len(self._starting)
         names, self._queued = self._queued[:count], self._queued[count:]
-        keys = self._run.cluster.keys()
-        identities = self._run_command(names, IDENTIFY_COMMAND)
-        same = [name for name, text in identities.items() if self._verify_identity(name, text)]
-        for name in same:
-            self._run.lock.check()
-            self._run.trusted_hosts[name] = self.nodes[name]
-            if keys.is_accepted(name):
-                continue
-            if keys.read_unaccepted(name):
-                self._copies_connected_at = self._run.clock.monotonic() + RECONNECT_S
+        trusted = []
+        for name, output in self._run_command(names, IDENTIFY_COMMAND).items():
+            machine_id, _, public_key = output.stdout.partition("\n")
+            is_other = self._preparations[name].has_other_machine_id(machine_id)
+            if is_other or not _is_known_key(self._run, name, public_key):
+                self._failures[name] = describe_other_machine(name)
             else:
-                self._unique.add(name)
-            keys.accept(name)
-        self._starting.update(self._run_command(same, START_COMMAND))
+                self._trust(name)
+                trusted.append(name)
+        for name, output in self._run_command(trusted, START_COMMAND).items():
+            if output.returncode:
+                self._give_up(name, f"its minion cannot be started: {output.stderr.strip()}")
+            else:
+                self._starting.add(name)
 
     def finish(self, hosts: PreflightResult) -> PreflightResult:
         """Wait for the minions of the hosts that have passed, and add the checks that need them."""
@@ -122,38 +127,36 @@ class Resumption:
                 self._starting.clear()
                 progressed_at = now
 
-    def _verify_identity(self, name: str, output: str) -> bool:
-        machine_id, _, public_key = output.partition("\n")
-        preparation = self._preparations[name]
-        is_same = compute_fingerprint(public_key) == preparation.key
-        if is_same and not preparation.has_other_machine_id(machine_id):
-            return True
-        self._failures[name] = Finding(
-            name,
-            CheckName.STALE_NODE.value,
-            "another minion key or machine ID",
-            "the machine that was prepared",
-            Hint("correct the address, or start over: ", build_command("remove_node", name)),
-            code="stale-node-name-taken",
-        )
-        return False
+    def _trust(self, name: str) -> None:
+        run = self._run
+        keys = run.cluster.keys()
+        run.lock.check()
+        run.trusted_hosts[name] = self.nodes[name]
+        if keys.is_accepted(name):
+            return
+        if keys.read_unaccepted(name):
+            self._copies_connected_at = run.clock.monotonic() + RECONNECT_S
+        else:
+            self._unique.add(name)
+        keys.accept(name)
 
-    def _run_command(self, names: Sequence[str], command: Sequence[str]) -> dict[str, str]:
-        """Return the output of the hosts on which the command has succeeded."""
+    def _run_command(
+        self, names: Sequence[str], command: Sequence[str]
+    ) -> dict[str, ProcessResult]:
+        """Return the results of the hosts that could be reached."""
         nodes = [self.nodes[name] for name in names]
         outputs = {}
         for name, result in _run_on_hosts(self._run, self._settings, nodes, command).items():
             if isinstance(result, UnreachableError):
                 self._fail(name, result.message)
-            elif result.returncode:
-                self._give_up(name, f"its minion cannot be started: {result.stderr.strip()}")
             else:
-                outputs[name] = result.stdout
+                outputs[name] = result
         return outputs
 
     def _give_up(self, name: str, cause: str) -> None:
         """Let the next run prepare the host again, which repairs its minion."""
-        prepared_hosts.mark_started(self._run.cluster, self.nodes[name])
+        machine_id = self._preparations[name].machine_id
+        prepared_hosts.mark_started(self._run.cluster, self.nodes[name], machine_id)
         self._fail(name, cause)
 
     def _fail(self, name: str, cause: str) -> None:
@@ -169,37 +172,52 @@ def suspend(run: RunContext, settings: Settings) -> list[Problem]:
     This comes at the end of a run, because Salt then has every minion authenticate again.
     """
     cluster = run.cluster
-    nodes = [
-        node
-        for name, node in run.trusted_hosts.items()
+    trusted = [
+        name
+        for name in run.trusted_hosts
         if prepared_hosts.has_record(cluster, name) and cluster.keys().is_accepted(name)
-        # The next run has to ask the minion whether a job of this one is still running.
-        if run.journal.record.get(name).step is None
     ]
-    if not nodes:
-        return []
-    names = [node.name for node in nodes]
+    # The next run has to ask the minion whether its job is still running.
+    busy = [name for name in trusted if name in run.busy or run.journal.record.get(name).step]
+    warnings = list(map(prepared_hosts.describe_trusted, busy))
+    if idle := sorted(set(trusted).difference(busy)):
+        run.progress("", StepName.PREPARE, f"stopping the minions of {format_first_names(idle)}")
+        with run.keep_alive():
+            # A running minion would send its key again.
+            failures = _stop_minions(run, settings, [run.trusted_hosts[name] for name in idle])
+            run.lock.check()
+            prepared_hosts.hold_keys(cluster, idle)
+        warnings += starmap(_describe_running_minion, failures.items())
+    return warnings
+
+
+def _stop_minions(run: RunContext, settings: Settings, nodes: Sequence[NodeSpec]) -> dict[str, str]:
+    """Return why some were not stopped. A host may be unchecked, and turn out to be a node."""
+    failures = {}
+    for name, result in _run_on_hosts(run, settings, nodes, IDENTIFY_COMMAND).items():
+        if isinstance(result, UnreachableError):
+            failures[name] = result.message
+        elif not _is_known_key(run, name, result.stdout.partition("\n")[2]):
+            failures[name] = "its SSH settings lead to a machine with another key"
     run.lock.check()
-    run.progress("", StepName.PREPARE, f"stopping the minions of {format_first_names(names)}")
-    with run.keep_alive():
-        # A running minion would send its key again.
-        results = _run_on_hosts(run, settings, nodes, STOP_COMMAND, STOP_TIMEOUT_S)
-        run.lock.check()
-        prepared_hosts.hold_keys(cluster, names)
-    return [
-        _describe_running_minion(name, result)
-        for name, result in results.items()
-        if isinstance(result, UnreachableError) or result.returncode
-    ]
+    nodes = [node for node in nodes if node.name not in failures]
+    for name, result in _run_on_hosts(run, settings, nodes, STOP_COMMAND, STOP_TIMEOUT_S).items():
+        if isinstance(result, UnreachableError):
+            failures[name] = result.message
+        elif result.returncode:
+            failures[name] = result.stderr.strip()
+    return failures
 
 
-def _describe_running_minion(
-    name: str, result: process.ProcessResult | UnreachableError
-) -> Problem:
-    cause = result.message if isinstance(result, UnreachableError) else result.stderr.strip()
+def _is_known_key(run: RunContext, name: str, public_key: str) -> bool:
+    known = run.cluster.keys().public_key(name)
+    return known is not None and compute_fingerprint(known[1]) == compute_fingerprint(public_key)
+
+
+def _describe_running_minion(name: str, cause: str) -> Problem:
     message = Hint(
-        f"the master no longer trusts its minion, but could not stop it: {cause}; do not accept"
-        " its key, and run as root on the host: ",
+        f"the master no longer trusts its minion, but could not stop it: {cause}; leave its key"
+        " pending, and run as root on the prepared host: ",
         Command(" ".join(STOP_COMMAND)),
     )
     return label_with_node("minion-not-stopped", name, message)
@@ -211,12 +229,12 @@ def _run_on_hosts(
     nodes: Sequence[NodeSpec],
     command: Sequence[str],
     timeout_s: float = 0.0,
-) -> dict[str, process.ProcessResult | UnreachableError]:
+) -> dict[str, ProcessResult | UnreachableError]:
     if not nodes:
         return {}
     targets = roster.build_ssh_targets(nodes, roster.build_settings(run.cluster.opts, settings))
 
-    def run_on_host(target: Target) -> process.ProcessResult:
+    def run_on_host(target: Target) -> ProcessResult:
         return run.cluster.ssh().run(target, command, settings.ssh_timeout + timeout_s)
 
     return process.run_on_all(targets, run_on_host, settings.ssh_parallel)

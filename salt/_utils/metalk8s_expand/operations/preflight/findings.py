@@ -2,8 +2,9 @@
 
 A finding is the result of a check that did not pass on a host: an error, a warning or "unknown". As
 in kubeadm, every check has a name by which it can be skipped, and all checks run even if one fails.
-Two conflicts cannot be skipped: a host that is already a node under another name, and a Node that
-is being deleted. The module ``facts_request`` determines which facts are gathered for the checks.
+Three conflicts cannot be skipped: a host that is already a node under another name, one that is not
+the prepared machine, and a Node that is being deleted. The module ``facts_request`` determines
+which facts are gathered for the checks.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from metalk8s_expand.operations.preflight.checks.context import (
 from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.console.formatting import format_names
 from metalk8s_expand.platform.errors import ErrorData, ExpandError, PreflightError, UnreachableError
-from metalk8s_expand.platform.messages import Hint, Problem, Text, serialize_commands
+from metalk8s_expand.platform.messages import Hint, Problem, Text, build_command, serialize_commands
 from metalk8s_expand.platform.sanitize import sanitize
 
 # All checks by name, in the order in which they run.
@@ -141,6 +142,10 @@ def _check_host(host: CheckContext, skipped: Collection[str]) -> list[Finding]:
     for name in CHECKS:
         if name not in skipped and (failure := run_check(host, name)):
             failures[name] = failure
+    preparation = host.cluster.preparations.get(host.name)
+    is_other = preparation and preparation.has_other_machine_id(host.facts.get("machine_id"))
+    if is_other and CheckName.STALE_NODE not in failures:
+        return [describe_other_machine(host.name)]
     return [
         Finding.from_failure(host.name, name, failure)
         for name, failure in failures.items()
@@ -199,6 +204,18 @@ def find_terminating(nodes: Iterable[NodeSpec], cluster: ClusterFacts) -> dict[s
                 code="stale-node-terminating",
             )
     return findings
+
+
+def describe_other_machine(name: str) -> Finding:
+    """Return the error, which cannot be skipped, for a host that is not the prepared one."""
+    return Finding(
+        name,
+        CheckName.STALE_NODE.value,
+        found="another minion key or machine ID",
+        wanted="the machine that was prepared",
+        hint=Hint("correct the address, or start over: ", build_command("remove_node", name)),
+        code="stale-node-name-taken",
+    )
 
 
 def select_errors(findings: Iterable[Finding]) -> list[Finding]:

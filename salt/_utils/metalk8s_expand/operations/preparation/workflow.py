@@ -41,6 +41,8 @@ def prepare_hosts(
             raise_if_error,
             run.earlier_jobs,
         )
+        # Even a host that is off, or fails its checks, must not stay trusted.
+        run.trusted_hosts.update({each.name: each.node for each in plan.nodes})
         cluster_before = read_cluster_state(cluster)
         expansion = Expansion.create(run, settings, options)
         workflow.record_plan_notes(expansion, plan, plan.warnings)

@@ -316,13 +316,8 @@ class _Checks:
         """Report what an interrupted run has left, or a release that did not hold keys."""
         declared = filter(self.is_selected, self.settings.nodes)
         names = prepared_hosts.read(self.cluster, self.observed, declared)
-        cause = "it is not a node yet, but the master trusts its minion; to end that: "
-        return [
-            label_with_node(
-                "prepared-host-trusted", name, Hint(cause, build_command("prepare", name))
-            )
-            for name in filter(self.cluster.keys().is_accepted, names)
-        ]
+        trusted = filter(self.cluster.keys().is_accepted, names)
+        return list(map(prepared_hosts.describe_trusted, trusted))
 
     def find_minions_without_node(self, known: Collection[str]) -> list[Problem]:
         """Report the accepted minions that nothing explains. They may be unrelated machines."""

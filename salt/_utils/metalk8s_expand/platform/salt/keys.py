@@ -6,6 +6,7 @@ stays taken, but the master neither trusts the minion nor counts it as a target.
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -25,9 +26,10 @@ ACCEPTED = "minions"
 # Salt denies a key if it already has another one for that minion ID.
 DENIED = "minions_denied"
 PENDING = "minions_pre"
-UNACCEPTED = (PENDING, "minions_rejected", DENIED)
+REJECTED = "minions_rejected"
+UNACCEPTED = (PENDING, REJECTED, DENIED)
 KEY_DIRECTORIES = (ACCEPTED, *UNACCEPTED)
-# This takes precedence over the unaccepted keys, which anyone can send.
+# This takes precedence over the keys that anyone can send, but not over an operator's rejection.
 HELD: cache.RecordKind = "held-keys"
 
 # Salt compares every key with every name, so for more names it is faster to read all keys.
@@ -48,7 +50,7 @@ class Keys:
         if key and key[0] == ACCEPTED:
             return key
         held = (cache.load_record(self._opts, HELD, minion) or {}).get("key")
-        return (HELD, str(held)) if held else key
+        return next(self._read_keys(minion, [REJECTED]), (HELD, str(held))) if held else key
 
     def is_accepted(self, minion: str) -> bool:
         key = self.public_key(minion)
@@ -116,6 +118,9 @@ class Keys:
             cache.save_record(self._opts, HELD, minion, {"key": key})
         # This also makes Salt replace the session key that all its minions share.
         KeyManager(self._opts).delete({ACCEPTED: list(minions)})
+        if any(map(self.is_accepted, minions)):
+            # Salt ignores the error.
+            raise OSError(errno.EIO, f"Salt has not deleted the key from {self._opts['pki_dir']}")
 
     def drop_held(self, minion: str) -> None:
         cache.locate_record(self._opts, HELD, minion).unlink(missing_ok=True)

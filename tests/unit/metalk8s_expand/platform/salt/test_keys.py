@@ -116,6 +116,20 @@ def test_held_key_wins_over_a_pending_one(opts, held, sent):
 
 
 @pytest.mark.heavy
+def test_rejection_wins_over_a_held_key(opts, held):
+    (Path(opts["pki_dir"]) / "minions_rejected/w-1").write_text(RSA_KEY)
+
+    assert (held.is_verified("w-1"), held.accept("w-1")) == (False, False)
+
+
+@pytest.mark.heavy
+def test_key_that_salt_does_not_delete_is_an_error(opts, held):
+    held.accept("w-1")
+    with mock.patch("os.remove", side_effect=PermissionError), pytest.raises(OSError, match="pki"):
+        held.hold(["w-1"])
+
+
+@pytest.mark.heavy
 def test_held_key_can_be_deleted(held):
     assert held.delete("w-1")
     assert held.public_key("w-1") is None
