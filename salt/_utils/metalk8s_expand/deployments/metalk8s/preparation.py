@@ -97,7 +97,7 @@ def set_up(run: RunContext, node: NodeSpec, states: PreparationStates) -> Mappin
             "salt.function", name=CHECK_FUNCTION, kwarg=_build_check_arguments(node), tgt=node.name
         )
 
-    macro = releases.IMAGE_MACRO.resolve(cluster.files.has_sls, node.version)
+    macro = releases.IMAGE_MACRO.name
     return {
         "states": chain_states(high),
         "images": list(states.images),
@@ -137,9 +137,7 @@ def _list_sls(cluster: ClusterContext, node: NodeSpec) -> list[str]:
     wanted = [releases.KUBELET_PACKAGES, releases.SYSTEM_SETTINGS, releases.M2CRYPTO]
     if roles.MASTER in node.roles:
         wanted.append(releases.KUBECTL)
-    return [
-        sls.resolve(has_sls, node.version) for sls in wanted if sls.exists(has_sls, node.version)
-    ]
+    return [sls.name for sls in wanted if sls.exists(has_sls, node.version)]
 
 
 def _insert_name(states: Mapping[str, Any], node: NodeSpec) -> dict[str, Any]:

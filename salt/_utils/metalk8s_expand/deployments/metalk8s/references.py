@@ -116,7 +116,7 @@ def find_ingress_losses(
         "the MetalK8s UI, Grafana and OIDC logins stop working. To move it, change"
         " spec.controlPlane.ingress of the ClusterConfig main, as in 'Changing the Control Plane"
         " Ingress IP' in the MetalK8s documentation, and then run: ",
-        _build_command(cluster, releases.CHANGE_INGRESS_ADDRESS, version),
+        _build_command(releases.CHANGE_INGRESS_ADDRESS, version),
     )
     return {
         node.name: [_build_ingress_loss(node, advice)]
@@ -179,8 +179,8 @@ def _update_list(removal: Operation, node_list: NodeList, version: str) -> Hint 
     run = removal.run
     settings = removal.settings
     kube = run.cluster.kube
-    sls = node_list.sls.resolve(run.cluster.files.has_sls, version)
-    command = _build_command(run.cluster, node_list.sls, version)
+    sls = node_list.sls.name
+    command = _build_command(node_list.sls, version)
     try:
         stale = node_list.find_stale_entries(kube, settings)
         if not stale:
@@ -281,8 +281,7 @@ def _describe_stale_etcd_endpoints(
     if not servers:
         return []
     names = format_first_names(sorted(listed))
-    sls = releases.API_SERVERS.resolve(cluster.files.has_sls, version)
-    job = f"state.sls {sls} saltenv={saltenv.format_saltenv(version)}"
+    job = f"state.sls {releases.API_SERVERS.name} saltenv={saltenv.format_saltenv(version)}"
     # A minion may not answer the master while its API server restarts.
     commands = [
         Command(f"salt --timeout=300 {shlex.quote(name)} {job}") for name in sorted(servers)
@@ -330,6 +329,6 @@ def _find_metalk8s_version(cluster: ClusterContext) -> str | None:
     return version if detection.is_metalk8s(cluster, version) else None
 
 
-def _build_command(cluster: ClusterContext, sls: releases.Sls, version: str) -> Command:
-    name = sls.resolve(cluster.files.has_sls, version)
-    return Command(f"salt-run state.orchestrate {name} saltenv={saltenv.format_saltenv(version)}")
+def _build_command(sls: releases.Sls, version: str) -> Command:
+    environment = saltenv.format_saltenv(version)
+    return Command(f"salt-run state.orchestrate {sls.name} saltenv={environment}")

@@ -22,9 +22,6 @@ class Sls(NamedTuple):
 
     name: str
 
-    def resolve(self, has_sls: SlsLookup, version: str) -> str:
-        return self.name
-
     def exists(self, has_sls: SlsLookup, version: str) -> bool:
         return has_sls(self.name, format_saltenv(version))
 

@@ -65,7 +65,8 @@ def list_repositories(url: str) -> Tuple[List[str], bool]:
     names = re.findall(rf'href="({CLUSTER_PREFIX}[\w.-]+)/"', download(url + "/"))
     if names:
         return names, True
-    # MetalK8s 136 has no directory index. The URL ends with the system's major release.
+    # MetalK8s has no directory index since 133.0.19 and 134.0.6.
+    # The URL ends with the system's major release.
     usual = [f"{CLUSTER_PREFIX}{name}-el{os.path.basename(url)}" for name in USUAL_REPOSITORIES]
     names = [name for name in usual if download(f"{url}/{name}/repodata/repomd.xml")]
     if not names:
