@@ -31,6 +31,10 @@ class FakeKeys:
         for minion in minions:
             self.move(minion, HELD)
 
+    def delete_requests(self, minions: Iterable[str]) -> None:
+        for minion in minions:
+            self.denied.pop(minion, None)
+
     def drop_held(self, minion: str) -> None:
         if self.known.get(minion, [None])[0] == HELD:
             del self.known[minion]

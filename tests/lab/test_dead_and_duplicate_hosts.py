@@ -78,7 +78,6 @@ def test_copy_of_a_prepared_host_stops_the_expansion():
 
     [problem] = result["error"]["problem_details"]
     assert (code, problem["code"]) == (3, "duplicate-host")
-    assert all(ADDRESSES[host] in problem["message"] for host in (NODE, "cp-2"))
     assert NODE not in on("bootstrap", "salt-key", "--list=accepted").stdout
     assert names(get("nodes")) == ["bootstrap"]
     assert on("cp-2", "test", "-e", "/etc/kubernetes/kubelet.conf", check=False).returncode

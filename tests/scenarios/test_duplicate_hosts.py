@@ -44,9 +44,11 @@ def test_copy_is_named_before_any_change(operator, cluster, prepared, is_trusted
             del cluster.pillar["nodes"]["cp-1"]
         outcome = operator.run(command)
         assert (outcome.exit_code, outcome.events) == (3, [])
-        text = json.dumps(outcome.result)
-        assert all(word in text for word in ("duplicate-host", COPY_ADDRESS, prepared.address))
+        assert "duplicate-host" in outcome.codes
+        # Only a copy that the master already trusts can tell its address.
+        assert (COPY_ADDRESS in json.dumps(outcome.result)) == is_trusted
         cluster.keys.hold(["cp-4"])
+    assert is_trusted or "cp-4" not in cluster.keys.accepted
 
 
 def test_copy_that_starts_while_its_host_waits_gets_nothing(operator, cluster, prepared):

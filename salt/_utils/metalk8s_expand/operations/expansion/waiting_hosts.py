@@ -10,8 +10,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import starmap
 
+from metalk8s_expand.cluster.config.preflight import CheckName
 from metalk8s_expand.cluster.config.settings import Settings
-from metalk8s_expand.cluster.hosts import minion_key, prepared_hosts, roster
+from metalk8s_expand.cluster.hosts import duplicates, minion_key, prepared_hosts, roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.preflight import trials
@@ -42,7 +43,7 @@ STOP_TIMEOUT_S = 120.0
 PING_TIMEOUT_S = 1.0
 POLL_INTERVAL_S = 0.05
 # A minion that waits for the acceptance of its key asks again every ten seconds.
-RECONNECT_S = 12.0
+KEY_REQUEST_S = 15.0
 
 
 class Resumption:
@@ -63,9 +64,8 @@ class Resumption:
         self._queued = list(self.nodes)
         self._starting: set[str] = set()
         self._failures: dict[str, Finding] = {}
-        # A running copy would have sent its key. These hosts have none, and need no other search.
+        # A running copy would have sent the key of these hosts, so they need no other search.
         self._unique: set[str] = set()
-        self._copies_connected_at = 0.0
         # When the minion of each unique host responded, by the monotonic clock.
         self.unique_at: dict[str, float] = {}
 
@@ -73,15 +73,15 @@ class Resumption:
         """Start the next minions, without waiting for them."""
         count = self._settings.ssh_parallel - len(self._starting)
         names, self._queued = self._queued[:count], self._queued[count:]
-        trusted = []
         for name, output in self._run_command(names, IDENTIFY_COMMAND).items():
             machine_id, _, public_key = output.stdout.partition("\n")
             is_other = self._preparations[name].has_other_machine_id(machine_id)
             if is_other or not _is_known_key(self._run, name, public_key):
                 self._failures[name] = describe_other_machine(name)
-            else:
-                self._trust(name)
-                trusted.append(name)
+        self._reject_copied(self._select_requested(names))
+        trusted = [name for name in names if name not in self._failures]
+        for name in trusted:
+            self._trust(name)
         for name, output in self._run_command(trusted, START_COMMAND).items():
             if output.returncode:
                 self._give_up(name, f"its minion cannot be started: {output.stderr.strip()}")
@@ -101,7 +101,6 @@ class Resumption:
         hosts = replace(hosts, findings=(*hosts.findings, *findings))
         if not passed:
             return hosts
-        run.stoppable_clock.sleep(max(0.0, self._copies_connected_at - run.clock.monotonic()))
         hosts = add_minion_checks(
             run.cluster, hosts, passed, self._preparations, unique=self._unique
         )
@@ -127,18 +126,49 @@ class Resumption:
                 self._starting.clear()
                 progressed_at = now
 
-    def _trust(self, name: str) -> None:
+    def _select_requested(self, names: Sequence[str]) -> list[str]:
+        """Return the hosts whose held key some machine has asked the master to accept."""
         run = self._run
         keys = run.cluster.keys()
+        return [
+            name
+            for name in names
+            if name not in self._failures and not keys.is_accepted(name)
+            if any(_is_known_key(run, name, key) for key in keys.read_unaccepted(name))
+        ]
+
+    def _reject_copied(self, names: Sequence[str]) -> None:
+        """Find out whether the requests go on without the hosts' own minions.
+
+        To answer a job instead, a copy would have to be trusted, and may take a minute to start.
+        """
+        if not names:
+            return
+        run = self._run
+        message = f"checking which machine has sent the key of {format_first_names(names)}"
+        run.progress("", StepName.PREFLIGHT, message)
+        nodes = [self.nodes[name] for name in names]
+        for name, cause in _stop_minions(run, self._settings, nodes).items():
+            self._fail(name, cause)
+        run.cluster.keys().delete_requests(names)
+        run.stoppable_clock.sleep(KEY_REQUEST_S)
+        for name in self._select_requested(names):
+            self._failures[name] = Finding(
+                name,
+                CheckName.STALE_NODE.value,
+                "another machine keeps sending its minion key to the master",
+                "one machine with this name",
+                Hint("power off each copy and reinstall it, then run: ", run.build_command()),
+                code=duplicates.COPY_CODE,
+            )
+
+    def _trust(self, name: str) -> None:
+        run = self._run
         run.lock.check()
         run.trusted_hosts[name] = self.nodes[name]
-        if keys.is_accepted(name):
-            return
-        if keys.read_unaccepted(name):
-            self._copies_connected_at = run.clock.monotonic() + RECONNECT_S
-        else:
+        if not run.cluster.keys().is_accepted(name):
             self._unique.add(name)
-        keys.accept(name)
+            run.cluster.keys().accept(name)
 
     def _run_command(
         self, names: Sequence[str], command: Sequence[str]

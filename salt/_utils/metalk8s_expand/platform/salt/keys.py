@@ -122,6 +122,11 @@ class Keys:
             # Salt ignores the error.
             raise OSError(errno.EIO, f"Salt has not deleted the key from {self._opts['pki_dir']}")
 
+    def delete_requests(self, minions: Sequence[str]) -> None:
+        """Delete their pending and denied keys. Those never had the session key, so it stays."""
+        keys = KeyManager({**self._opts, "rotate_aes_key": False})
+        keys.delete({PENDING: list(minions), DENIED: list(minions)})
+
     def drop_held(self, minion: str) -> None:
         cache.locate_record(self._opts, HELD, minion).unlink(missing_ok=True)
 

@@ -116,6 +116,17 @@ def test_held_key_wins_over_a_pending_one(opts, held, sent):
 
 
 @pytest.mark.heavy
+def test_deleting_requests_keeps_the_held_key_and_the_session_key(opts, held):
+    rotation = Path(opts["cachedir"]) / ".dfn"
+    rotation.unlink()
+    (Path(opts["pki_dir"]) / "minions_pre/w-1").write_text(RSA_KEY)
+
+    held.delete_requests(["w-1"])
+
+    assert (list_salts_keys(opts), held.is_verified("w-1"), rotation.exists()) == ({}, True, False)
+
+
+@pytest.mark.heavy
 def test_rejection_wins_over_a_held_key(opts, held):
     (Path(opts["pki_dir"]) / "minions_rejected/w-1").write_text(RSA_KEY)
 
