@@ -173,7 +173,8 @@ def inspect_new_hosts(
     # With both a Node and a minion, a waiting master would enter the other nodes' API proxies.
     unrecorded = new.keys() - records.keys() - snapshot.nodes.keys()
     # An accepted minion may be a former or half-deployed node, with a kubelet and certificates.
-    blank = unrecorded - set(filter(cluster.keys().is_verified, unrecorded - {snapshot.removed}))
+    keys = cluster.keys()
+    blank = [name for name in unrecorded if name == snapshot.removed or not keys.is_verified(name)]
     gaps.update(dict.fromkeys(blank, NEVER_DEPLOYED))
 
     return NewHosts(gaps, records.keys())
