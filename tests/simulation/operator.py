@@ -360,7 +360,9 @@ class Operator:
         self._declare_successor(outcome)
         self._remove_taints(outcome)
         for error in outcome.errors:
-            if COPY_ADDRESS in error["text"]:
+            # The copy of a waiting host is not let in, so the error can only say how to find it.
+            codes = {each["code"] for each in error["problem_details"]}
+            if COPY_ADDRESS in error["text"] or "duplicate-host" in codes:
                 self.story.append("the copy is scrapped")
                 self.cluster.machines.pop(COPY_ADDRESS, None)
             machine = self.cluster.minions.find(error["node"])

@@ -158,7 +158,11 @@ class Resumption:
                 CheckName.STALE_NODE.value,
                 "another machine keeps sending its minion key to the master",
                 "one machine with this name",
-                Hint("power off each copy and reinstall it, then run: ", run.build_command()),
+                Hint(
+                    "find that copy among the clients of the master's port 4506, power it off and"
+                    " reinstall it; then run: ",
+                    run.build_command(),
+                ),
                 code=duplicates.COPY_CODE,
             )
 
