@@ -103,14 +103,18 @@ def test_minion_of_another_host_is_never_stopped(operator, site):
     assert not site.keys.is_accepted("w-2")
 
 
-def test_advice_ends_the_trust_in_a_host_that_was_lost_during_its_job(operator, site):
+def test_host_that_is_lost_during_its_job_is_not_trusted(operator, site):
     site.declare("w-4")
     site.when(lambda: site.keys.is_accepted("w-4"), lambda: site.power_off("w-4"))
 
-    notes = site.prepare("w-4")["note_details"]
+    assert not site.prepare("w-4")["ok"]
+    assert not site.keys.is_accepted("w-4")
 
-    [note] = [each for each in notes if each["code"] == "prepared-host-trusted"]
-    assert operator.run(select_ours(note["commands"])[0]).exit_code == 4
+    # A killed run would have left it like this.
+    site.keys.accept("w-4")
+    warnings = site.call("health", "w-4")["warning_details"]
+    [warning] = [each for each in warnings if each["code"] == "prepared-host-trusted"]
+    assert operator.run(select_ours(warning["commands"])[0]).exit_code == 4
     assert not site.keys.is_accepted("w-4")
 
 

@@ -21,7 +21,7 @@ from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.learner import remove_and_confirm
 from metalk8s_expand.cluster.etcd.members import find_by_peer_url
-from metalk8s_expand.cluster.hosts import undeclared_nodes
+from metalk8s_expand.cluster.hosts import prepared_hosts, undeclared_nodes
 from metalk8s_expand.cluster.nodes import health, termination
 from metalk8s_expand.cluster.nodes.cordon import (
     describe_external_cordon,
@@ -149,9 +149,11 @@ def _find_active_job(expansion: Expansion, node: NodeSpec) -> Task[ActiveJob | N
         return None
     last_job = job_ids[-1]
     if expansion.errors[name].code == HOST_DOWN_CODE:
-        has_minion = expansion.run.cluster.keys().is_accepted(name)
-        # A host that is only cut off from the network continues its job.
-        return ActiveJob("it cannot be reached", is_confirmed=False) if has_minion else None
+        cluster = expansion.run.cluster
+        # A host that is only cut off continues its job, but a preparation cannot make it a node.
+        if not cluster.keys().is_accepted(name) or prepared_hosts.has_record(cluster, name):
+            return None
+        return ActiveJob("it cannot be reached", is_confirmed=False)
     watch = JobWatch(expansion.run)
     while True:
         if expansion.orchestrations.is_running(last_job):
