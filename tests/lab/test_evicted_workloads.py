@@ -1,6 +1,7 @@
 """Workloads that do not come back, and Pods that do not leave. Each suggested command is run."""
 
 import json
+import re
 
 import pytest
 
@@ -325,6 +326,8 @@ def test_new_node_is_told_what_keeps_the_pods_of_the_old_one():
         assert "example.com/hold" in held["message"]
         script = f"metalk8s-expand expand {NODE} && echo succeeded; echo ended"
         start_unit("expand", f"({script}) >/root/expand.log 2>&1")
+        until("the preparation", lambda: re.search("host prepared|ended", read_progress()), 600)
+        print(read_progress())
         until("the wait's first line", lambda: "register: waiting" in read_progress(), timeout=120)
         assert "no-deletions.example.com" in read_progress()
         follow([*guarded["commands"], *held["commands"]])
