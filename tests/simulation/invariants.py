@@ -402,7 +402,8 @@ def refuses_force_for_running_hosts(cluster, outcome, running):
 
 def lets_prepared_hosts_wait(cluster, outcome, trusted):
     """``trusted`` has those that an interrupted run had left trusted before the command."""
-    if outcome.result is None or _has_fault(outcome, world.LOCK_LOST):
+    # Without the API, a run cannot confirm that it still has the lock.
+    if outcome.result is None or _has_fault(outcome, world.LOCK_LOST) or not cluster.is_api_up:
         return
     # With a Node, a host's window has begun.
     excused = {*trusted, *(each.node for each in outcome.events if each.kind == "node created")}
