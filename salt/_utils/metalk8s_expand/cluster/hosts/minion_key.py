@@ -147,7 +147,7 @@ def preaccept(keys: Keys, name: str, public_key: str) -> bool:
             ),
             log="/var/log/salt/master",
         )
-    log.debug("minion %s: accepting its pending key", name)
+    log.debug("minion %s: accepting its key from %s", name, directory)
     keys.accept(name)
     return True
 
@@ -263,7 +263,7 @@ def _accept_and_ping(keys: Keys, ping: RepeatedJob, name: str, fingerprint: str)
     directory = _verify_stored_key(keys, name, fingerprint)
     is_accepted = directory == ACCEPTED
     if directory in ACCEPTABLE:
-        log.debug("minion %s: accepting its pending key", name)
+        log.debug("minion %s: accepting its key from %s", name, directory)
         is_accepted = keys.accept(name)
     if not is_accepted:
         command = Command(f"salt-key --print {name}")

@@ -82,7 +82,7 @@ def describe_trusted(name: str) -> Problem:
 
 
 def forget(cluster: ClusterContext, name: str, keeps_contact: bool = False) -> None:
-    """Delete the record of a host, if it has one, and the SSH settings that were saved with it."""
+    """Delete the record of a host, if it has one, with its held key and its SSH settings."""
     with _explain_failure(cluster, name), suppress(FileNotFoundError):
         cluster.keys().drop_held(name)
         cache.locate_record(cluster.opts, KIND, name).unlink()
@@ -110,14 +110,15 @@ def _read_fingerprints(cluster: ClusterContext, names: Iterable[str]) -> dict[st
 
 def _parse(record: Mapping[str, Any], verified_key: str | None) -> Preparation:
     """Return the preparation in a record. A damaged record stands for an unfinished one."""
+    # Once the master has no key of this name, any machine may take it.
+    machine_id = record.get("machine_id") if verified_key else None
     try:
         return Preparation(
             str(record["version"]),
             tuple(map(str, record["roles"])),
             str(record["address"]),
             is_complete=verified_key is not None and record["key"] == verified_key,
-            # Without that key, the name is free for any machine.
-            machine_id=str((verified_key and record.get("machine_id")) or ""),
+            machine_id=str(machine_id or ""),
         )
     except (KeyError, TypeError):
         return Preparation("", (), "", is_complete=False)

@@ -79,7 +79,7 @@ class Preparation:
     address: str
     # Whether it has finished, and the master still has the minion key from that time.
     is_complete: bool
-    # That of the host to which the master's key belongs. Empty if it was not recorded.
+    # The host's /etc/machine-id. Empty if it was not recorded, or the master's key was deleted.
     machine_id: str = ""
 
     def has_other_machine_id(self, machine_id: str | None) -> bool:

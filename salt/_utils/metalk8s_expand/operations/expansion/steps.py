@@ -174,7 +174,7 @@ def prepare_host(expansion: Expansion, node: NodeSpec) -> Task[None]:
     node_plan = expansion.plans[node.name]
     if node_plan.prepares_ahead:
         yield from _prepare_ahead(expansion, node)
-    # A prepared host only has to wait again, which the end of the run sees to.
+    # For a prepared host, ``waiting_hosts.suspend`` does the work at the end of the run.
     elif not node_plan.is_prepared:
         yield from run_orchestration(expansion, node, StepName.PREPARE, PREPARATION, dict)
     expansion.nodes[node.name].is_prepared = True

@@ -302,9 +302,8 @@ def check_hosts(expansion: Expansion, plan: Plan) -> PreflightResult:
         starting=resumption.nodes,
     )
     hosts = resumption.finish(hosts)
-    expansion.hosts.record_unique(
-        dict.fromkeys(hosts.unique_hosts, started_at) | resumption.unique_at
-    )
+    expansion.hosts.record_unique(dict.fromkeys(hosts.unique_hosts, started_at))
+    expansion.hosts.record_unique(resumption.unique_at)
     expansion.record_host_checks(plan, hosts)
     run.ensure_not_stopped()
     run.journal.try_save()

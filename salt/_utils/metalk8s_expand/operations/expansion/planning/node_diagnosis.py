@@ -272,7 +272,7 @@ def describe_unresponsive_minions(
     advice = _list_hints(settings, others, snapshot.nodes) if others else []
     if prepared:
         hosts = ",".join(list(prepared)[:MAX_MINIONS_PER_HINT])
-        advice.append(Hint("let the prepared hosts wait: ", build_command("prepare", hosts)))
+        advice.append(Hint("stop trusting the prepared hosts: ", build_command("prepare", hosts)))
     names = format_first_names(unresponsive)
     message = join_hints([f"these minions do not respond, {impact}: {names}", *advice])
     return [*warnings, to_problem(message)]

@@ -577,8 +577,10 @@ class Plan(BasePlan):
         """
         if self.pod_network is None:
             return []
-        # The others would wait for a canary's preparation. Control-plane nodes keep their order.
-        is_first_unprepared = any(each.prepares_ahead for each in self.control_plane[:1])
+        # A prepared host goes first, because all others wait for the canary. Control-plane nodes
+        # must keep their order, so they all go last if the first one is not prepared.
+        control_plane = self.control_plane
+        is_first_unprepared = bool(control_plane) and control_plane[0].prepares_ahead
 
         def is_delayed(plan: NodePlan) -> bool:
             return plan.prepares_ahead or (plan.node.is_control_plane and is_first_unprepared)
