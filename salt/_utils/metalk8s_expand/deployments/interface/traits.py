@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypedDict
 
 from metalk8s_expand.platform.enums import StrEnum
-from metalk8s_expand.platform.messages import Command
+from metalk8s_expand.platform.failure_rules import FailureRule
 
 # The kinds of deferred work: what a run does later instead of the kill state and the CoreDNS
 # restart state. These values are stored in the journal.
@@ -121,20 +121,6 @@ class Adjustments:
 
 
 @dataclass(frozen=True)
-class FailureRule:
-    """The hint for a failed state whose output matches a regular expression.
-
-    ``hint`` and ``command`` may refer to ``{host}``, ``{state_host}`` and the pattern's groups. A
-    group must not match characters that a shell would interpret.
-    """
-
-    pattern: str
-    hint: str
-    # The command that follows the hint, if any.
-    command: Command | None = None
-
-
-@dataclass(frozen=True)
 class Traits:
     """How the orchestrations that add a node behave. In a state ID, ``{node}`` is its name."""
 
@@ -167,6 +153,7 @@ class Traits:
     uncordon_state: str = ""
     # What to show while a state runs, by its ID or the function that it calls.
     activities: Mapping[str, str] = field(default_factory=dict)
+    # Their hints may name the ``{host}`` of the failed state.
     failure_rules: tuple[FailureRule, ...] = ()
     # The Services in kube-system from whose ready endpoints they take addresses.
     required_services: tuple[str, ...] = ()

@@ -25,7 +25,7 @@ from metalk8s_expand.deployments.interface.deployment import (
     ProxyScope,
 )
 from metalk8s_expand.deployments.interface.host_profile import HostRequirements, PackageSet
-from metalk8s_expand.deployments.interface.traits import FailureRule, Traits
+from metalk8s_expand.deployments.interface.traits import Traits
 from metalk8s_expand.deployments.metalk8s import (
     dependents,
     host_profile,
@@ -44,6 +44,7 @@ from metalk8s_expand.deployments.metalk8s.host_profile import (
 )
 from metalk8s_expand.deployments.metalk8s.releases import IN_PROGRESS_ANNOTATION, NETWORK_MONITOR
 from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.failure_rules import FailureRule
 from metalk8s_expand.platform.kubernetes.objects import (
     SYSTEM_NAMESPACE,
     NodeObject,
@@ -59,52 +60,52 @@ from metalk8s_expand.runs.operation import Operation
 log = logging.getLogger(__name__)
 
 
-_REPOSITORY_HINT = (
-    "check that {host} reaches TCP 8080 on the bootstrap node, and that the repositories Pod is"
-    " running; on the bootstrap node"
-)
-_REPOSITORY_COMMAND = Command(
-    "kubectl get pods --namespace=kube-system --selector=app=repositories"
-)
 # Jinja's error when a state takes the first address of a Service that has none. Since 133.0.17,
 # MetalK8s has an error of its own for the repositories.
 _NO_ENDPOINT_PATTERN = "list object has no element 0|No Ready repositories endpoint"
 _FAILURE_RULES = (
     FailureRule(
         _NO_ENDPOINT_PATTERN,
-        "MetalK8s's states fail like this while the salt-master or the repositories Pod is not"
-        " Ready; to see whether their probes keep failing, on the bootstrap node",
-        Command("kubectl get events --namespace=kube-system --field-selector=reason=Unhealthy"),
+        "the salt-master or the repositories Pod is not Ready",
+        "see why the salt-master or the repositories Pod is not Ready, on the bootstrap node",
+        "kubectl get events --namespace=kube-system --field-selector=reason=Unhealthy",
     ),
     FailureRule(
-        r"metadata for repo(?:sitory)? ['\"]metalk8s-", _REPOSITORY_HINT, _REPOSITORY_COMMAND
+        r"metadata for repo(?:sitory)? ['\"]metalk8s-|Failed to pull image|ErrImagePull"
+        r"|ImagePullBackOff",
+        "MetalK8s's packages or images are unavailable",
+        "check that {host} reaches TCP 8080 on the bootstrap node, and that the repositories Pod is"
+        " running; on the bootstrap node",
+        "kubectl get pods --namespace=kube-system --selector=app=repositories",
     ),
     FailureRule(
-        r"Package (?P<subject>\w[\w.+:~-]*) conflicts with MetalK8s",
+        r"Package (?P<package>\w[\w.+:~-]*) conflicts with MetalK8s",
+        "a package conflicts with MetalK8s",
         "if nothing on {host} needs this package, run as root there",
-        Command("dnf remove {subject}"),
+        "dnf remove {package}",
     ),
     FailureRule(
-        r"Service (?P<subject>\w[\w.@-]*) conflicts with MetalK8s",
+        r"Service (?P<service>\w[\w.@-]*) conflicts with MetalK8s",
+        "a service conflicts with MetalK8s",
         "run as root on {host}",
-        Command("systemctl disable --now {subject}"),
+        "systemctl disable --now {service}",
     ),
     FailureRule(
-        r"should be listening on .{1,200}? \(PID: (?P<subject>\d+)\)",
+        r"should be listening on .{1,200}? \(PID: (?P<pid>\d+)\)",
+        "a port is in use",
         "stop and disable the service that uses this port; to find it, run on {host}",
-        Command("systemctl status {subject}"),
+        "systemctl status {pid}",
     ),
     FailureRule(
         r"has ftype=0",
+        "containerd cannot use its file system",
         "mount a new XFS or ext4 file system at /var/lib/containerd on {host}, and add it to"
         " /etc/fstab",
     ),
     FailureRule(
         r"Invalid networks:service CIDR",
+        "the host has no route to the Service network",
         "add a default route to the network configuration of {host}",
-    ),
-    FailureRule(
-        r"Failed to pull image|ErrImagePull|ImagePullBackOff", _REPOSITORY_HINT, _REPOSITORY_COMMAND
     ),
 )
 TRAITS = Traits(
