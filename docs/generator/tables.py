@@ -8,7 +8,6 @@ from docs.generator.markdown import format_table
 from metalk8s_expand.cluster.etcd.members import CLIENT_PORT, PEER_PORT
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.platform.kubernetes.client import DEFAULT_PATH, SALT_OPTION
-from metalk8s_expand.platform.kubernetes.diagnosis import METALK8S_REPOSITORY_PORT
 from metalk8s_expand.platform.kubernetes.objects import API_PORT, KUBELET_PORT
 from metalk8s_expand.platform.remote.host_facts import BGP_PORT
 from metalk8s_expand.platform.salt.cache import DEFAULT_MAX_STORED_REPORTS
@@ -39,7 +38,7 @@ PORTS = (
     ("bootstrap", "every node", "22, or `ssh:port`", "SSH"),
     ("every node", "bootstrap", "4505, 4506", "Salt"),
     ("clients of salt-api", "bootstrap", "4507", "salt-api"),
-    ("every node", "bootstrap", f"{METALK8S_REPOSITORY_PORT}", "packages and images"),
+    ("every node", "bootstrap", "8080", "packages and images"),
     ("every node", "masters", f"{API_PORT}", "Kubernetes API"),
     ("masters, including bootstrap", "every node", f"{KUBELET_PORT}", "kubelet"),
     ("masters and etcd nodes", "etcd nodes", f"{CLIENT_PORT}", "etcd clients"),

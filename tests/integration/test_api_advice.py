@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import base64
-import datetime
-import json
 import shlex
 import socket
 import ssl
@@ -24,7 +21,7 @@ from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes import diagnosis, retries
 from metalk8s_expand.platform.kubernetes.client import Kube
 from tests.extension import ROOT
-from tests.integration.advice import SALTENV, Operator, extract_command
+from tests.integration.advice import Operator, extract_command
 from tests.integration.apiserver import ApiServer
 from tests.integration.pki import Authority
 from tests.ports import free_port
@@ -66,14 +63,6 @@ class Access:
             }
         )
 
-    def embed_certificate(self) -> None:
-        self.set_user(
-            {
-                f"{key}-data": base64.b64encode(Path(path).read_bytes()).decode()
-                for key, path in self.user.items()
-            }
-        )
-
     def set_user(self, user: dict[str, str]) -> None:
         self.user.clear()
         self.user.update(user)
@@ -100,80 +89,27 @@ def access(salt_factories: FactoriesManager, server: ApiServer, tmp_path: Path) 
     Kube.from_kubeconfig(str(server.admin)).request("DELETE", "/api/v1/nodes/w-1")
 
 
-def test_expired_certificate_names_the_file_and_the_date(access: Access) -> None:
-    access.sign(shift_days=-11)
-    expiry = datetime.datetime.now(datetime.timezone.utc) - datetime.timedelta(days=10)
-
+@pytest.mark.parametrize("shift_days", [-11, 5])
+def test_certificate_outside_its_validity(access: Access, shift_days: int) -> None:
+    access.sign(shift_days=shift_days)
     error = access.fail()
-
-    assert (error.code, error.cause, error.retry) == (
-        "api-error",
-        "client-certificate-expired",
-        False,
-    )
-    for fact in (f"{access.certificate}.crt", str(access.path), f"{expiry:%Y-%m-%d}"):
-        assert fact in error.message
-    assert "docs/restrict-kubeconfig.md" in str(error.hint)
+    assert (error.code, error.cause, error.retry) == ("api-error", "unauthorized", False)
+    assert str(access.path) in str(error.hint)
     access.sign()
     access.assert_works()
 
 
-def test_metalk8s_kubeconfig_is_renewed_by_its_own_state(access: Access) -> None:
-    access.operator.add_sls("metalk8s.salt.master.kubeconfig")
-    access.operator.opts["interface"] = "192.0.2.10"
-    access.sign(shift_days=-11)
-    access.embed_certificate()
-
-    with mock.patch.object(diagnosis, "METALK8S_KUBECONFIG", str(access.path)):
-        error = access.fail()
-
-    assert f"the client certificate in the kubeconfig {access.path} expired on" in error.message
-    *words, pillar = shlex.split(extract_command(error.hint, "salt-call"))
-    assert words[1:] == ["state.sls", "metalk8s.salt.master.kubeconfig", f"saltenv={SALTENV}"]
-    endpoints = json.loads(pillar.removeprefix("pillar="))["metalk8s"]["endpoints"]
-    assert endpoints == {"repositories": {"ip": "192.0.2.10", "ports": {"http": 8080}}}
-
-
-def test_standalone_certificate_is_renewed_by_our_state(access: Access) -> None:
-    access.operator.add_sls(diagnosis.CERTIFICATES_SLS)
-    access.operator.opts["id"] = "boot_master"
-    access.sign(shift_days=-11)
-
-    with mock.patch.object(diagnosis, "STANDALONE_KUBECONFIGS", (str(access.path),)):
-        command = extract_command(access.fail().hint, "salt")
-
-    assert command.endswith(f"salt boot state.apply metalk8s.roles.certificates saltenv={SALTENV}")
-    assert (ROOT / "salt/roles/certificates.sls").exists()
-
-
-def test_certificate_from_the_future_is_not_renewed(access: Access) -> None:
-    access.sign(shift_days=5)
-    error = access.fail()
-    assert error.cause == "client-certificate-not-yet-valid"
-    assert extract_command(error.hint, "date") == "date -u"
-
-
-def test_certificate_of_another_cluster_with_the_same_ca_name(
-    access: Access, tmp_path: Path
+@pytest.mark.parametrize(
+    ("user", "cause"), [({"token": "hunter2"}, "unauthorized"), ({}, "forbidden")]
+)
+def test_credentials_are_not_printed_or_taken_for_a_missing_role(
+    access: Access, user: dict[str, str], cause: str
 ) -> None:
-    access.sign(Authority(tmp_path / "other.crt", "kubernetes-ca"))
-    assert access.fail().cause == "client-certificate-untrusted"
-    access.sign()
-    access.assert_works()
-
-
-def test_rejected_token_is_not_printed(access: Access) -> None:
-    access.set_user({"token": "hunter2"})
+    access.set_user(user)
     error = access.fail()
-    assert error.cause == "token-rejected"
+    assert error.cause == cause
     assert "hunter2" not in str(error)
-
-
-def test_missing_credentials_are_not_blamed_on_rbac(access: Access) -> None:
-    access.set_user({})
-    error = access.fail()
-    assert "has no client certificate and no token" in error.message
-    assert "rbac" not in str(error.hint)
+    assert str(error.hint).startswith("renew the credentials")
 
 
 def test_suggested_manifest_grants_the_missing_permissions(access: Access, tmp_path: Path) -> None:
@@ -186,8 +122,7 @@ def test_suggested_manifest_grants_the_missing_permissions(access: Access, tmp_p
         error = access.fail()
 
     assert (error.code, error.cause) == ("api-forbidden", "forbidden")
-    _, _, kubeconfig, *arguments = shlex.split(extract_command(error.hint, "kubectl"))
-    assert kubeconfig == diagnosis.ADMIN_KUBECONFIG
+    _, _, _, *arguments = shlex.split(extract_command(error.hint, "kubectl"))
     assert access.server.kubectl(*arguments).returncode == 0
     access.assert_works()
 
@@ -199,16 +134,13 @@ def test_manifest_alone_is_not_suggested_for_another_user(access: Access) -> Non
     assert str(error.hint).startswith("bind the user alice")
 
 
-@pytest.mark.parametrize(
-    ("content", "words"), [(None, "does not exist"), ("", "is empty"), ("a: [", "line 1")]
-)
-def test_unusable_kubeconfig(access: Access, content: str | None, words: str) -> None:
+@pytest.mark.parametrize("content", [None, "", "a: ["])
+def test_unusable_kubeconfig(access: Access, content: str | None) -> None:
     access.path.unlink()
     if content is not None:
         access.path.write_text(content)
     error = access.fail()
     assert error.code == "kubeconfig-unreadable"
-    assert words in error.message
     assert "metalk8s_expand:kubeconfig" in str(error.hint)
     access.operator.opts["metalk8s_expand"] = {"kubeconfig": str(access.server.admin)}
     access.assert_works()
@@ -217,7 +149,7 @@ def test_unusable_kubeconfig(access: Access, content: str | None, words: str) ->
 def test_missing_key_file_is_named(access: Access, tmp_path: Path) -> None:
     key = Path(f"{access.certificate}.key")
     moved = key.rename(tmp_path / "moved")
-    assert str(access.fail().hint).startswith(f"restore {key} ")
+    assert str(key) in access.fail().message
     moved.rename(key)
     access.assert_works()
 
@@ -226,7 +158,7 @@ def test_key_of_another_certificate_is_not_a_network_failure(access: Access) -> 
     access.set_user({**access.user, "client-key": str(access.server.root / "pki/admin.key")})
     error = access.fail()
     assert error.code == "kubeconfig-unreadable"
-    assert "do not match" in error.message
+    assert "mismatch" in error.message
 
 
 def test_untrusted_server(access: Access, tmp_path: Path) -> None:
@@ -282,36 +214,18 @@ def test_port_without_tls(access: Access) -> None:
         assert access.fail().cause == "not-tls"
 
 
-def test_wrong_port(access: Access) -> None:
-    access.set_cluster({"server": f"https://127.0.0.1:{free_port()}"})
-    error = access.fail()
-    assert error.cause == "connection-refused"
-    assert f"correct the server in {access.path}" in str(error.hint)
-    access.set_cluster({"server": access.server.url})
-    access.assert_works()
+def test_server_that_hangs_up(access: Access) -> None:
+    with listen() as endpoint:
+        access.set_cluster({"server": f"https://{endpoint}"})
+        assert access.fail().cause == "connection-closed"
 
 
 @pytest.mark.parametrize(
-    ("sls", "command"),
-    [
-        ("metalk8s.kubernetes.apiserver-proxy", "systemctl status kubelet"),
-        ("metalk8s.roles.certificates", "systemctl restart apiserver-proxy"),
-    ],
+    ("key", "cause"), [("server", "connection-refused"), ("proxy-url", "proxy-failed")]
 )
-def test_local_proxy_is_down(access: Access, sls: str, command: str) -> None:
-    access.operator.add_sls(sls)
-    endpoint = f"127.0.0.1:{free_port()}"
-    access.set_cluster({"server": f"https://{endpoint}"})
-    with mock.patch.object(diagnosis, "LOCAL_PROXY", endpoint):
-        assert extract_command(access.fail().hint, "systemctl").startswith(command)
-
-
-def test_local_proxy_without_api_servers_is_not_blamed(access: Access) -> None:
-    with listen() as endpoint, mock.patch.object(diagnosis, "LOCAL_PROXY", endpoint):
-        access.set_cluster({"server": f"https://{endpoint}"})
-        error = access.fail()
-    assert error.cause == "connection-closed"
-    assert "kube-apiserver" in extract_command(error.hint, "crictl")
+def test_closed_port(access: Access, key: str, cause: str) -> None:
+    access.set_cluster({key: f"https://127.0.0.1:{free_port()}"})
+    assert access.fail().cause == cause
 
 
 @pytest.mark.full
@@ -319,13 +233,6 @@ def test_server_that_never_responds(access: Access) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         access.set_cluster({"server": f"https://127.0.0.1:{listener.getsockname()[1]}"})
         assert access.fail().cause == "time-out"
-
-
-def test_unresolvable_name(access: Access) -> None:
-    access.set_cluster({"server": "https://api.invalid:6443"})
-    error = access.fail()
-    assert error.cause == "name-does-not-resolve"
-    assert extract_command(error.hint, "getent") == "getent hosts api.invalid"
 
 
 def test_proxy_in_the_environment_is_ignored(
@@ -389,5 +296,5 @@ def test_denial_by_an_admission_policy_is_not_blamed_on_rbac(access: Access) -> 
         admin.request("DELETE", f"{path}/validatingadmissionpolicybindings/no-nodes")
         eventually("the policy is gone", lambda: try_to_create_node(admin) == 201)
     assert error.code == "api-forbidden"
-    assert "ValidatingAdmissionPolicy no-nodes" in str(error.hint)
+    assert ("no-nodes" in error.message, "rbac" in str(error.hint)) == (True, False)
     access.assert_works()

@@ -182,12 +182,12 @@ class TestPlan:
         assert cluster.plan()["unchanged"] == ["cp-1"]
         assert cluster.call("health")["healthy"]
 
-    def test_missing_permission_for_leases_names_the_role(self, cluster):
+    def test_missing_permission_for_leases_is_an_error(self, cluster):
         fail_requests(cluster, "kube-node-lease", UnreachableError("403", cause=FORBIDDEN))
 
         for function in ("plan", "health", "expand"):
             error = cluster.call(function)["error"]
-            assert (error["retcode"], "expand-rbac.yaml.j2" in error["hint"]) == (4, True)
+            assert (error["retcode"], error["code"]) == (4, "api-forbidden")
 
 
 class TestParallelism:

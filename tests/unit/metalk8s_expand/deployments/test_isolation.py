@@ -35,8 +35,6 @@ METALK8S_ONLY = (
 EXCEPTIONS = {
     # Every drain judges losses by one rule, which is below the deployments.
     ("cluster/workloads/loss_rules.py", "metalk8s-monitoring"),
-    # The API client itself tells how to repair its kubeconfig, and it is below the deployments.
-    ("platform/kubernetes/diagnosis.py", "metalk8s.salt"),
     # Minions on Python 3.6 get this file without the rest of the library.
     ("platform/remote/nginx_proxy.py", "/var/lib/metalk8s/"),
     # This script reaches a host as one file, and resets what either deployment has left there.

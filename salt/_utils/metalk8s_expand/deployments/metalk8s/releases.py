@@ -4,9 +4,7 @@ What a release has is found in its saltenv or on its Nodes, never by its version
 work too.
 
 Some names are elsewhere. ``deploy_node`` is the entry point of every deployment, and is in
-``platform/salt/saltenv.py``. The states inside it are in ``adjustments/known_states.py``. The SLS
-that rewrites the master's kubeconfig is in ``platform/kubernetes/diagnosis.py``, which suggests it
-only if the saltenv has it.
+``platform/salt/saltenv.py``. The states inside it are in ``adjustments/known_states.py``.
 """
 
 from __future__ import annotations

@@ -2,5 +2,5 @@
 
 Start at ``client``, whose ``Kube`` has the calls for each kind of object. Objects stay
 dictionaries. Requests go through ``api``, which follows the policy in ``retries``. When one fails,
-``diagnosis`` finds the cause, and the command to suggest.
+``diagnosis`` has its cause and the next step.
 """

@@ -20,7 +20,7 @@ from urllib.parse import urlencode, urlsplit
 
 from metalk8s_expand.platform.errors import ConflictError, UnreachableError
 from metalk8s_expand.platform.kubernetes import diagnosis
-from metalk8s_expand.platform.kubernetes.diagnosis import ApiDiagnoser, Repairs
+from metalk8s_expand.platform.kubernetes.diagnosis import diagnose_failure
 from metalk8s_expand.platform.kubernetes.objects import FIELD_MANAGER
 from metalk8s_expand.platform.sanitize import quote_error, sanitize
 
@@ -65,11 +65,10 @@ class KubeApi:
         pool: Any,
         headers: Mapping[str, str],
         timeout: float,
-        diagnoser: ApiDiagnoser | None = None,
+        kubeconfig: str = "",
     ) -> None:
-
         self.url = url.rstrip("/")
-        self._diagnoser = diagnoser or ApiDiagnoser(self.url)
+        self._kubeconfig = kubeconfig
         self._prefix = urlsplit(self.url).path
         # A pool for this host only: a pool manager parses the URL of every request, which costs
         # more than sending the request.
@@ -86,16 +85,13 @@ class KubeApi:
         path: str,
         timeout: float = 10.0,
         context: str | None = None,
-        opts: Mapping[str, Any] | None = None,
     ) -> _Api:
         """Return a client for a context of the kubeconfig at ``path``, by default the current one.
 
-        ``timeout`` is in seconds per request. With ``opts``, the Salt master's configuration, the
-        hints of errors name the commands that apply to this master.
+        ``timeout`` is in seconds per request.
         """
         from kubernetes import client, config
 
-        repairs = Repairs(path, opts or {})
         configuration = client.Configuration()
         configuration.connection_pool_maxsize = MAX_CONNECTIONS
         try:
@@ -110,13 +106,14 @@ class KubeApi:
                 )
         # The official client raises many kinds of exceptions for an invalid kubeconfig.
         except Exception as exc:
-            problem = diagnosis.diagnose_kubeconfig(path, exc, repairs)
+            reason = " ".join(str(exc).split())
+            found = diagnose_failure(diagnosis.KUBECONFIG_RULES, reason, path)
             raise UnreachableError(
-                f"cannot read the kubeconfig {path}: {problem.detail}",
+                f"cannot read the kubeconfig {path}: {reason}",
                 code="kubeconfig-unreadable",
-                hint=problem.hint,
+                cause=found.cause,
+                hint=found.hint,
             ) from exc
-        authority = configuration.ssl_ca_cert or ""
         # If the kubeconfig names no CA, trust the system's, as kubectl does. Some versions of the
         # official client would use the list of the package certifi instead:
         # https://github.com/kubernetes-client/python/issues/859
@@ -138,9 +135,7 @@ class KubeApi:
         }
         pool = api.rest_client.pool_manager.connection_from_url(configuration.host)
         log.debug("Kubernetes API: using the kubeconfig %s", sanitize(path))
-        certificate = configuration.cert_file or ""
-        diagnoser = ApiDiagnoser(configuration.host, repairs, certificate, authority, bool(headers))
-        return cls(configuration.host, pool, headers, timeout, diagnoser)
+        return cls(configuration.host, pool, headers, timeout, path)
 
     def request(
         self,
@@ -173,15 +168,14 @@ class KubeApi:
             )
         was_allowed = response.status == 403 and (method, path) in self._allowed
         error_class = _Expired if response.status == 410 else UnreachableError
-        problem = self._diagnoser.diagnose_status(response.status, reason)
-        outcome = f"{method} {path} at {self.url} returned status {response.status}: {reason}"
+        text = f"{response.status} {reason}"
+        found = diagnose_failure(diagnosis.STATUS_RULES, text, self._kubeconfig)
         raise error_class(
-            problem.explain(outcome),
+            f"{method} {path} at {self.url} returned status {response.status}: {reason}",
             code="api-forbidden" if response.status == 403 else "api-error",
-            cause=problem.cause,
+            cause=found.cause,
             retry=response.status >= 500 or response.status in TRANSIENT_STATUSES or was_allowed,
-            hint=problem.hint,
-            log=problem.log,
+            hint=found.hint,
         )
 
     def close_idle_connections(self) -> None:
@@ -302,20 +296,12 @@ class KubeApi:
         proxy = getattr(self._pool, "proxy", None)
         # The URL of a proxy may contain credentials.
         through = f", contacted through the proxy {proxy._replace(auth=None)}," if proxy else ""
-        kubeconfig = self._diagnoser.repairs.kubeconfig
-        source = f" (kubeconfig {kubeconfig})" if kubeconfig else ""
-        problem = self._diagnoser.diagnose_connection(reason, has_proxy=bool(proxy))
-        outcome = (
-            f"the Kubernetes API at {self.url}{source}{through} did not respond to"
-            f" {method} {path}: {quote_error(_URLLIB3_PREFIX.sub('', str(reason)))}"
+        message = (
+            f"the Kubernetes API at {self.url} (kubeconfig {self._kubeconfig}){through} did not"
+            f" respond to {method} {path}: {quote_error(_URLLIB3_PREFIX.sub('', str(reason)))}"
         )
-        return UnreachableError(
-            problem.explain(outcome),
-            code="api-unreachable",
-            cause=problem.cause,
-            hint=problem.hint,
-            log=problem.log,
-        )
+        found = diagnose_failure(diagnosis.CONNECTION_RULES, message, self._kubeconfig)
+        return UnreachableError(message, code="api-unreachable", cause=found.cause, hint=found.hint)
 
 
 class _Expired(UnreachableError):

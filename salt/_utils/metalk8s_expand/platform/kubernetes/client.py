@@ -6,13 +6,12 @@ import logging
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, UnreachableError
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN, JsonObject, KubeApi
-from metalk8s_expand.platform.kubernetes.diagnosis import Repairs
 from metalk8s_expand.platform.kubernetes.objects import (
     LEASE_NAME,
     LEASE_NAMESPACE,
@@ -307,7 +306,7 @@ def explain_forbidden(what: str, request: Callable[[], Result]) -> Result:
             code="api-forbidden",
             retry=error.retry,
             cause=error.cause,
-            hint=error.hint or Repairs().grant_permissions(),
+            hint=error.hint,
         ) from error
 
 
@@ -320,8 +319,6 @@ class Kubeconfig:
     context: str | None
     # The master option that the path comes from.
     source: str
-    # The master's configuration, which determines how a broken kubeconfig is repaired.
-    opts: Mapping[str, Any] = field(default_factory=dict, compare=False, repr=False)
 
     def __str__(self) -> str:
         context = f", context {self.context}" if self.context else ""
@@ -332,7 +329,7 @@ class Kubeconfig:
 
     def connect(self) -> Kube:
         """Return an API client. Raises UnreachableError if the kubeconfig cannot be loaded."""
-        return Kube.from_kubeconfig(self.path, context=self.context, opts=self.opts)
+        return Kube.from_kubeconfig(self.path, context=self.context)
 
 
 def find_kubeconfig(opts: Mapping[str, Any]) -> Kubeconfig:
@@ -349,7 +346,7 @@ def find_kubeconfig(opts: Mapping[str, Any]) -> Kubeconfig:
     elif opts.get(SALT_OPTION):
         path, source = str(opts[SALT_OPTION]), SALT_OPTION
         context = context or opts.get("kubernetes.context")
-    return Kubeconfig(path, str(context) if context else None, source, opts)
+    return Kubeconfig(path, str(context) if context else None, source)
 
 
 def read_latest_events(kube: Kube, namespace: str, selector: str, now: float) -> list[JsonObject]:

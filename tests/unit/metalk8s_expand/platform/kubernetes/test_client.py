@@ -17,6 +17,7 @@ from urllib.parse import parse_qs, urlsplit
 
 import mock
 import pytest
+import urllib3
 
 from metalk8s_expand.platform.errors import ConflictError, UnreachableError
 from metalk8s_expand.platform.kubernetes import api as kubernetes_api
@@ -539,8 +540,7 @@ def test_closed_port_is_unreachable(tmp_path: Path) -> None:
     with pytest.raises(UnreachableError, match="did not respond to GET /api/v1/nodes/w-1") as error:
         Kube.from_kubeconfig(path, timeout=GENEROUS_S).node("w-1")
     assert f"(kubeconfig {path})" in error.value.message
-    assert error.value.hint
-    assert error.value.log
+    assert error.value.cause == "connection-refused"
 
 
 def test_a_read_that_is_cut_off_once_is_repeated(tmp_path: Path) -> None:
@@ -631,27 +631,44 @@ def test_raw_status_and_reason_are_returned(api: Api, kube: Kube, status: int) -
 @pytest.mark.parametrize(
     ("status", "message", "cause", "words"),
     [
-        (400, 'admission webhook "a.example" denied the request', "admission-denied", "a.example"),
-        (403, 'admission webhook "a.example" denied the request', "forbidden", "a.example"),
+        (401, "Unauthorized", "unauthorized", "troubleshoot.md"),
+        (403, 'User "system:anonymous" cannot create nodes', "forbidden", "troubleshoot.md"),
+        (403, 'User "metalk8s-expand" cannot create nodes', "forbidden", "apply -f expand-rbac"),
+        (403, 'User "alice" cannot create nodes', "forbidden", "bind the user alice"),
+        (403, 'admission webhook "a.example" denied the request', "forbidden", "message"),
+        (400, 'admission webhook "a.example" denied the request', "admission-denied", "exempt"),
         (500, "etcdserver: mvcc: database space exceeded", "etcd-out-of-space", "NOSPACE"),
-        (429, "Too many requests", "too-many-requests", "wait"),
         (500, "etcdserver: request timed out", "server-error", "crictl"),
-        (403, "unable to create new content in namespace a", "forbidden", "API server's message"),
-        (422, "Node is invalid", None, "API server's message"),
+        (429, "Too many requests", "too-many-requests", "wait"),
+        (422, '403 User "alice" cannot be a label', "request-rejected", "message"),
     ],
 )
-def test_hint_follows_the_reason_of_the_server(
-    api: Api, kube: Kube, status: int, message: str, cause: str | None, words: str
+def test_cause_follows_the_response(
+    api: Api, kube: Kube, status: int, message: str, cause: str, words: str
 ) -> None:
     api.respond = lambda request: (status, {"message": message})
-    with pytest.raises(UnreachableError) as error:
-        kube.create_node({"metadata": {"name": "w-1"}})
+    with pytest.raises(UnreachableError, match=message) as error:
+        explain_forbidden("create Nodes", lambda: kube.create_node({"metadata": {"name": "w-1"}}))
     assert error.value.cause == cause
     assert words in str(error.value.hint)
 
 
-def test_denial_that_is_not_from_rbac_suggests_no_permissions(api: Api, kube: Kube) -> None:
-    api.respond = lambda request: (403, {"message": "exceeded quota: objects"})
+@pytest.mark.parametrize(
+    ("server", "message", "cause", "words"),
+    [
+        ("127.0.0.1:7443", "[Errno 111] Connection refused", "connection-refused", "apiserver-proxy"),
+        ("127.0.0.1:7443", "Connection aborted.", "connection-closed", "crictl"),
+        ("192.0.2.1:6443", "[Errno 111] Connection refused", "connection-refused", "crictl"),
+        ("192.0.2.1:6443", "[Errno 113] No route to host", "no-route", "firewall"),
+        ("192.0.2.1:6443", "Read timed out. (read timeout=1)", "time-out", "crictl"),
+        ("api.invalid", "[Errno -2] Name or service not known", "name-does-not-resolve", "DNS"),
+    ],
+)  # fmt: skip
+def test_cause_follows_the_connection_error(
+    server: str, message: str, cause: str, words: str
+) -> None:
+    pool = mock.Mock(proxy=None, **{"urlopen.side_effect": urllib3.exceptions.HTTPError(message)})
     with pytest.raises(UnreachableError) as error:
-        explain_forbidden("create Nodes", lambda: kube.create_node({"metadata": {"name": "w-1"}}))
-    assert "API server's message" in str(error.value.hint)
+        Kube(f"https://{server}", pool, {}, 1).node("w-1")
+    assert error.value.cause == cause
+    assert words in str(error.value.hint)

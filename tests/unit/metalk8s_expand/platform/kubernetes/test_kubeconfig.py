@@ -52,9 +52,9 @@ def test_our_context_applies_to_any_kubeconfig() -> None:
 def test_unknown_context_is_not_blamed_on_the_kubeconfig(tmp_path: Path) -> None:
     path = tmp_path / "kubeconfig"
     path.write_text("contexts: [{name: admin, context: {cluster: one}}]")
-    with pytest.raises(UnreachableError, match="it has no context named amdin") as error:
+    with pytest.raises(UnreachableError, match="amdin") as error:
         find_kubeconfig({"metalk8s_expand": {"kubeconfig": path, "context": "amdin"}}).connect()
-    assert "metalk8s_expand:context" in str(error.value.hint)
+    assert error.value.cause == "context-unknown"
 
 
 def test_missing_kubeconfig_is_reported_with_both_options() -> None:
