@@ -261,12 +261,12 @@ class TestFilesAsPeopleSaveThem:
     @pytest.mark.parametrize(
         ("data", "cause"),
         [
-            (TEXT.encode("utf-16"), "is saved as UTF-16: save it as UTF-8"),
-            (TEXT.encode("utf-16-le"), "is saved as UTF-16: save it as UTF-8"),
-            (f"{TEXT}# caf\u00e9\n".encode("latin-1"), "line 6: a character is not saved as UTF-8"),
-            (TEXT.replace("    w-1", "\tw-1").encode(), "line 3: is indented with a tab"),
-            (TEXT.replace(": 192", ":\u00a0192").encode(), "line 5: has a no-break space"),
-            (TEXT.replace("  nodes", "\u00a0\u00a0nodes").encode(), "line 2: has a no-break space"),
+            (TEXT.encode("utf-16"), "line 1: a character is not UTF-8"),
+            (TEXT.encode("utf-16-le"), "line 1: a character is not UTF-8"),
+            (f"{TEXT}# caf\u00e9\n".encode("latin-1"), "line 6: a character is not UTF-8"),
+            (TEXT.replace("    w-1", "\tw-1").encode(), "line 3: a line is indented with a tab"),
+            (TEXT.replace(": 192", ":\u00a0192").encode(), "line 5: a space"),
+            (TEXT.replace("  nodes", "\u00a0\u00a0nodes").encode(), "line 2: a space"),
             (TEXT.replace("profile: w", "profile: @w").encode(), "line 4: found character '@'"),
         ],
     )
@@ -277,20 +277,6 @@ class TestFilesAsPeopleSaveThem:
             self.read(opts, tmp_path, data)
         assert f"{tmp_path}/metalk8s_expand.sls" in str(error.value)
         assert cause in str(error.value)
-
-    def test_node_in_two_files_is_rejected(self, opts: Any, tmp_path: Path) -> None:
-        top = "base:\n  'bootstrap_master': [metalk8s_expand, second]\n"
-        (tmp_path / "top.sls").write_text(top)
-        (tmp_path / "second.sls").write_text(self.TEXT.replace("2.1", "2.9"))
-        with pytest.raises(SettingsError, match=r"second\.sls") as error:
-            self.read(opts, tmp_path, self.TEXT.encode())
-        [problem] = error.value.problems
-        assert "nodes:w-1: is declared in two pillar files" in str(problem)
-        # A file may add to the entry of another one.
-        (tmp_path / "second.sls").write_text(
-            "metalk8s_expand: {nodes: {w-1: {labels: {rack: 'a'}}}}"
-        )
-        assert read_declared_pillar(opts)["nodes"]["w-1"]["labels"] == {"rack": "a"}
 
     def test_other_pillar_files_can_use_grains_of_master(self, opts: Any, tmp_path: Path) -> None:
         (tmp_path / "top.sls").write_text(

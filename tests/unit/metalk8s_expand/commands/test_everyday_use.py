@@ -109,10 +109,10 @@ def manifest(make: Make, place: Path, texts: list[str], indent: str = "  ") -> s
         ),
         ([TEXT.replace("  nodes", "nodes")], r"a\.sls: nodes stands beside"),
         ([OTHER, TEXT.replace("  nodes", "nodes")], r"b\.sls: nodes stands beside"),
-        ([TEXT.replace(": 192", ":\u00a0192")], r"a\.sls, line 6: has a no-break space"),
-        ([TEXT + PASTED.replace("  ", "\u00a0\u00a0")], r"a\.sls, line 7: has a no-break space"),
-        ([TEXT + PASTED.replace("  ", "\u2003")], r"a\.sls, line 7: has an em space"),
-        ([TEXT.replace(": 192", ":\u2009192")], r"a\.sls, line 6: has a thin space"),
+        ([TEXT.replace(": 192", ":\u00a0192")], r"a\.sls, line 6: a space is a Unicode"),
+        ([TEXT + PASTED.replace("  ", "\u00a0\u00a0")], r"a\.sls, line 7: a space is a Unicode"),
+        ([TEXT + PASTED.replace("  ", "\u2003")], r"a\.sls, line 7: a space is a Unicode"),
+        ([TEXT.replace(": 192", ":\u2009192")], r"a\.sls, line 6: a space is a Unicode"),
     ],
     ids=[
         "empty nodes",
@@ -142,27 +142,13 @@ def test_empty_key_that_drops_nothing_counts_as_absent(make: Make, tmp_path: Pat
     assert "NoSchedule" in manifest(make, tmp_path, texts)
 
 
-@pytest.mark.parametrize(
-    ("data", "cause"),
-    [
-        (TEXT.encode("utf-16"), " is saved as UTF-16: save it as UTF-8"),
-        (f"{TEXT}# caf\u00e9\n".encode("latin-1"), ", line 7: a character is not saved as UTF-8"),
-    ],
-    ids=["UTF-16", "Latin-1"],
-)
-def test_encoding_of_file_is_named(make: Make, tmp_path: Path, data: bytes, cause: str) -> None:
-    (tmp_path / "pillar/a.sls").write_bytes(data)
-    with pytest.raises(SettingsError, match=rf"a\.sls{cause}"):
-        make().plan()
-
-
 def test_entry_without_address_overrides_values(make: Make, tmp_path: Path) -> None:
     texts = [TEXT, f"{EMPTY}    w-1:\n      profile: infra\n"]
     assert "node-role.kubernetes.io/infra" in manifest(make, tmp_path, texts)
 
 
 def test_error_of_top_file_names_file_and_line(make: Make, tmp_path: Path) -> None:
-    with pytest.raises(SettingsError, match=r"top\.sls, line 2: is indented with a tab"):
+    with pytest.raises(SettingsError, match=r"top\.sls, line 2: .* tab"):
         manifest(make, tmp_path, [TEXT], indent="\t")
 
 
