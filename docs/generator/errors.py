@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import ast
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from docs.generator.checks import describe_requirement
 from docs.generator.code_meanings import MEANINGS
 from docs.generator.markdown import GENERATED_NOTICE, format_table
 from docs.generator.source import LIBRARY, ROOT, parse_file
 from metalk8s_expand.cluster.config.preflight import CHECK_NAMES
+from metalk8s_expand.deployments.metalk8s.deployment import TRAITS
+from metalk8s_expand.operations.expansion import failure_hints
 from metalk8s_expand.operations.preflight import trials
+from metalk8s_expand.platform.failure_rules import FailureRule
+from metalk8s_expand.platform.kubernetes import diagnosis
+from metalk8s_expand.platform.salt import pillar_errors
 from metalk8s_expand.platform.ssh.failures import HINTS
 
 PAGE = ROOT / "docs" / "errors.md"
@@ -20,7 +25,9 @@ HEAD = f"""\
 
 {GENERATED_NOTICE}
 
-[Exit codes](#exit-codes) · [Codes](#codes) · [Classes](#classes) · [SSH failures](#ssh-failures)
+[Exit codes](#exit-codes) · [Codes](#codes) · [Classes](#classes) · [SSH failures](#ssh-failures) ·
+[API failures](#api-failures) · [Deployment failures](#deployment-failures) ·
+[Pillar mistakes](#pillar-mistakes)
 """
 # The meaning of each exit code, and what to do. A test compares them with the classes.
 EXIT_CODES = {
@@ -66,7 +73,41 @@ EXIT_CODES = {
 
 
 def render_page() -> str:
-    return "\n".join([HEAD, _exit_codes(), _codes(), _classes(), _ssh()])
+    return "\n".join([HEAD, _exit_codes(), _codes(), _classes(), _ssh(), _diagnoses()])
+
+
+def _diagnoses() -> str:
+    api = (*diagnosis.KUBECONFIG_RULES, *diagnosis.STATUS_RULES, *diagnosis.CONNECTION_RULES)
+    return f"""\
+## API failures
+
+In the JSON output, the `cause` of a failed Kubernetes API request is one of these.
+
+{_format_rules(rule._replace(cause=f"`{rule.cause}`") for rule in api)}
+## Deployment failures
+
+The error `orchestration-failed` quotes the failed states. These causes are recognized in the first
+of them. For any other, [read the job's result](troubleshoot.md).
+
+{_format_rules(failure_hints.list_rules(TRAITS.failure_rules))}
+## Pillar mistakes
+
+The error `pillar-invalid` names the file, and the line if there is one.
+
+{_format_rules([*pillar_errors.ERROR_RULES, *pillar_errors.TEXT_RULES])}"""
+
+
+class _Placeholders(dict[str, str]):
+    def __missing__(self, name: str) -> str:
+        return name.rpartition("_")[2].upper()
+
+
+def _format_rules(rules: Iterable[FailureRule]) -> str:
+    rows = []
+    for rule in rules:
+        fix = f"{rule.hint}: `{rule.command}`" if rule.command else rule.hint
+        rows.append((rule.cause, fix.format_map(_Placeholders(docs="docs"))))
+    return format_table(("Cause", "Fix"), rows)
 
 
 def _exit_codes() -> str:
