@@ -95,7 +95,7 @@ MEANINGS = {
         "A controller manager could not be stopped, or did not come back in time."
     ),
     "cordon-removed": "The node's deployment will remove a cordon that another client has set.",
-    "coredns-on-one-node": "The restart of CoreDNS has put all its replicas on one node.",
+    "coredns-on-one-node": "The replicas of CoreDNS stay on one node, as an eviction failed.",
     "coredns-restarts-early": (
         "MetalK8s restarts CoreDNS while the new infra node is still cordoned, so repeat the"
         " restart afterwards."

@@ -47,7 +47,8 @@ TABLES = (
             "code": "its stable [code](errors.md#codes)",
             "retcode": "the exit code",
             "retry": "whether the same command may succeed later without any change",
-            "cause": "a more specific reason, such as an [SSH failure](errors.md#ssh-failures)",
+            "cause": "the reason of an [SSH](errors.md#ssh-failures) or"
+            " [API failure](errors.md#api-failures), for example",
             "message": "what was attempted, and what went wrong",
             "node": "the node concerned",
             "hint": "what to do next",
@@ -137,7 +138,7 @@ TABLES = (
         Adjustment,
         {
             "controller_manager": "the controller managers are not killed",
-            "coredns": "CoreDNS restarts once per run, instead of once per infra node",
+            "coredns": "CoreDNS restarts at most once per run, instead of once per infra node",
             "etcd_learner": "a new etcd member joins as a learner",
             "uncordon": "a node is uncordoned only after its verification",
         },

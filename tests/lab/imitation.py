@@ -211,6 +211,12 @@ def renew_kubeconfig(master: str) -> None:
         on("bootstrap", "salt", master, "state.sls", "metalk8s.kubernetes.apiserver.kubeconfig")
 
 
+def list_dns_nodes():
+    pods = get("pods", "--namespace=kube-system", "--selector=k8s-app=kube-dns")["items"]
+    staying = [pod for pod in pods if "deletionTimestamp" not in pod["metadata"]]
+    return sorted(pod["spec"]["nodeName"] for pod in staying if is_true(pod, "Ready"))
+
+
 def count_dns_rollouts():
     return get("deployment", "coredns", "--namespace=kube-system")["metadata"]["generation"]
 
@@ -237,7 +243,9 @@ def expand_and_check_adjustments(imitation, workers):
     functions = [job["Function"] for job in jobs.values()]
     assert "state.highstate" in functions
     assert "ps.pkill" not in functions
-    assert count_dns_rollouts() == rollouts + ("infra-1" in added)
+    assert count_dns_rollouts() == rollouts
+    if "infra-1" in added:
+        assert list_dns_nodes() == ["bootstrap", "infra-1"]
 
     metrics = on("bootstrap", "curl", "--fail", "--silent", "http://127.0.0.1:2381/metrics").stdout
     assert "etcd_server_learner_promote_successes 1" in metrics.splitlines()

@@ -9,7 +9,7 @@ from tests.lab import drain_workloads as workloads
 from tests.lab.clusters import runs_on
 from tests.lab.drain_workloads import LABEL, NODE, api_object, budget, create, workload
 from tests.lab.hosts import PILLAR, get, is_true, kubectl, on, run_successfully, runner, until
-from tests.lab.imitation import METALK8S_134, installed
+from tests.lab.imitation import METALK8S_134, installed, list_dns_nodes
 from tests.lab.snapshots import changes, keeps, snapshot
 from tests.lab.test_metalk8s import applied
 from tests.lab.test_node_changes import ADDRESSES, write_declaration
@@ -96,11 +96,6 @@ def follow(commands):
 def list_messages(result, code):
     details = result.get("warning_details") or result.get("note_details", ())
     return [each for each in details if each["code"] == code]
-
-
-def list_dns_nodes():
-    pods = [pod for pod in get("pods", *DNS)["items"] if "deletionTimestamp" not in pod["metadata"]]
-    return sorted(pod["spec"]["nodeName"] for pod in pods if is_true(pod, "Ready"))
 
 
 @keeps(worker_added)
@@ -347,11 +342,8 @@ def list_old_pods():
 @pytest.mark.full
 @changes(worker_added_again, into=infra_removed)
 def test_dns_stays_up_while_the_node_of_both_replicas_is_drained():
-    report = run_successfully("expand", "infra-1")
-    warnings = list_messages(report, "coredns-on-one-node")
-    assert len(set(list_dns_nodes())) == 2 - len(warnings)
-    follow(command for warning in warnings for command in warning["commands"])
-    until("CoreDNS to spread", lambda: list_dns_nodes() == ["bootstrap", "infra-1"], timeout=60)
+    run_successfully("expand", "infra-1")
+    assert list_dns_nodes() == ["bootstrap", "infra-1"]
 
     move_dns_to("infra-1")
     start_unit("watch-dns", WATCH_DNS)

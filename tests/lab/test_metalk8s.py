@@ -45,6 +45,7 @@ from tests.lab.imitation import (
     count_dns_rollouts,
     expand_and_check_adjustments,
     installed,
+    list_dns_nodes,
     list_orchestration_pids,
     list_proxied_servers,
     members,
@@ -248,7 +249,7 @@ def test_add_node_in_the_container_adds_an_infra_node(imitation) -> None:
     assert is_true(node, "Ready")
     assert not node["spec"].get("unschedulable")
     assert not is_marked("infra-1")
-    assert count_dns_rollouts() == rollouts + 1
+    assert (count_dns_rollouts(), list_dns_nodes()) == (rollouts, ["bootstrap", "infra-1"])
 
 
 @keeps(expanded)

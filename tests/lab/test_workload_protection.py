@@ -9,7 +9,12 @@ from tests.lab import attached_volume, disruption, faults
 from tests.lab import drain_workloads as workloads
 from tests.lab.clusters import runs_on
 from tests.lab.hosts import get, kubectl, names, on, run_successfully, runner
-from tests.lab.imitation import METALK8S_134, assert_host_is_reset, count_dns_rollouts
+from tests.lab.imitation import (
+    METALK8S_134,
+    assert_host_is_reset,
+    count_dns_rollouts,
+    list_dns_nodes,
+)
 from tests.lab.snapshots import changes, keeps, snapshot
 from tests.lab.test_evicted_workloads import infra_removed, worker_added
 from tests.lab.test_metalk8s import applied
@@ -88,7 +93,7 @@ def test_webhook_that_rejects_pods_is_named_and_the_node_stays_cordoned() -> Non
 
     assert "deploy" not in [step["name"] for step in read_deployment(retry, "infra-1")["steps"]]
     assert not get("node", "infra-1")["spec"].get("unschedulable")
-    assert count_dns_rollouts() == rollouts + 1
+    assert (count_dns_rollouts(), list_dns_nodes()) == (rollouts, ["bootstrap", "infra-1"])
 
 
 @changes(busy_worker)

@@ -544,18 +544,71 @@ class TestDns:
         _keep, accept = select_ours(read_error(report)["commands"])[:2]
         assert operator.execute(accept).exit_code == 0
 
-    @pytest.mark.parametrize("others", [(), ("infra-2",)])
-    def test_restart_that_leaves_all_replicas_on_one_node_is_reported(self, cluster, others):
-        cluster.replica_sets.start(DNS, "w-1", "w-1")
-        cluster.declare("infra-1", *others)
 
-        def move_replicas():
-            for replica in cluster.replica_sets.list_pods(DNS):
-                replica["spec"].update(nodeName="infra-1", tolerations=[{"operator": "Exists"}])
+class TestDnsAfterAnExpansion:
+    @staticmethod
+    def start_dns(cluster, *hosts):
+        """MetalK8s's has two replicas on infra nodes, which only prefer not to share one."""
+        cluster.add(*dict.fromkeys(hosts))
+        cluster.replica_sets.start(DNS, *hosts, nodeSelector={"node-role.kubernetes.io/infra": ""})
 
-        cluster.when(lambda: cluster.nodes_with("dns restarted"), move_replicas)
+    @staticmethod
+    def list_hosts(cluster):
+        return sorted(each["spec"]["nodeName"] for each in cluster.replica_sets.list_pods(DNS))
 
-        assert ("coredns-on-one-node" in list_codes(cluster.expand())) == bool(others)
+    @pytest.mark.parametrize(
+        ("before", "added", "effects", "after"),
+        [
+            ("11", "2", ["dns replica moved"], "12"),
+            ("111", "2", ["dns replica moved"], "112"),
+            ("11", "23", ["dns restarted"], "23"),
+            ("23", "1", [], "23"),
+            ("1", "2", ["dns restarted"], "2"),
+        ],
+    )
+    def test_replicas_do_not_end_up_on_one_node(
+        self, operator, cluster, before, added, effects, after
+    ):
+        self.start_dns(cluster, *(f"infra-{number}" for number in before))
+        cluster.declare(*(f"infra-{number}" for number in added))
+
+        report = operator.execute("expand").report
+
+        assert self.list_hosts(cluster) == [f"infra-{number}" for number in after]
+        assert [kind for kind, _ in cluster.side_effects] == effects
+        assert (report["retcode"], cluster.replica_sets.is_short(DNS)) == (0, False)
+        assert "coredns-on-one-node" not in list_codes(report)
+        assert cluster.plan()["pending_work"] == {}
+
+    def test_node_that_repels_it_causes_no_restart(self, cluster):
+        self.start_dns(cluster, "infra-1", "infra-1")
+        cluster.declare("infra-2")
+        cluster.pillar["profiles"] = {"gpu": {"roles": ["infra"], "taints": [{"key": "gpu"}]}}
+        cluster.pillar["nodes"]["infra-2"]["profile"] = "gpu"
+
+        assert (cluster.expand()["retcode"], cluster.side_effects) == (0, [])
+
+    def test_last_ready_replica_stays(self, cluster):
+        self.start_dns(cluster, "infra-1", "infra-1")
+        ready, broken = cluster.replica_sets.list_pods(DNS)
+        broken["status"]["conditions"] = []
+        cluster.replica_sets.frozen.add(broken["metadata"]["name"])
+        cluster.declare("infra-2")
+
+        assert cluster.expand()["retcode"] == 0
+
+        assert self.list_hosts(cluster) == ["infra-1", "infra-2"]
+        assert ready in cluster.replica_sets.list_pods(DNS)
+
+    def test_disruption_budget_is_respected(self, cluster):
+        self.start_dns(cluster, "infra-1", "infra-1")
+        cluster.replica_sets.sets[DNS].min_available = 2
+        cluster.declare("infra-2")
+
+        report = cluster.expand()
+
+        assert (report["retcode"], cluster.side_effects) == (0, [])
+        assert "coredns-on-one-node" in list_codes(report)
 
 
 class TestWaits:

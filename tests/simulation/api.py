@@ -14,6 +14,7 @@ from tests.fakes.kubelets import NAMESPACE, KubeWithKubelets
 from tests.fakes.leases import LEASES
 from tests.fakes.nodes import forget_cordon_manager
 from tests.fakes.pod_network import FakePodNetwork
+from tests.simulation.replica_sets import DNS
 from tests.simulation.storage import is_out_of_service
 from tests.simulation.workloads import BUDGET
 
@@ -37,7 +38,8 @@ class Api(KubeWithKubelets):
         return self._send(f"{method} {path}", serve, is_change and not path.startswith(LEASES))
 
     def request_status(self, method, path, body, query=None, timeout=None):
-        pod = path.endswith("/eviction") and self.pods_by_name.get(body["metadata"]["name"])
+        collection, _, name = path.removesuffix("/eviction").rpartition("/")
+        pod = path.endswith("/eviction") and self.objects[collection].get(name)
         if pod and not self._cluster.replica_sets.allows_eviction(pod):
             return BUDGET
         return super().request_status(method, path, body, query, timeout)
@@ -96,10 +98,23 @@ class Api(KubeWithKubelets):
         elif is_node:
             self._note_update(name, stored, before)
         elif stored and collection.endswith("/pods"):
-            self._cluster.record("pod evicted", stored["spec"]["nodeName"])
+            self._record_eviction(stored)
         elif name == "coredns":
             self._cluster.record("dns restarted", "")
+            self._cluster.replica_sets.roll_out(DNS)
         return response
+
+    def _record_eviction(self, pod):
+        name = pod["spec"]["nodeName"]
+        is_dns = pod["metadata"].get("generateName") == f"{DNS}-"
+        if (
+            is_dns
+            and name in self.nodes_by_name
+            and not cordon.is_cordoned(self.nodes_by_name[name])
+        ):
+            self._cluster.record("dns replica moved", "")
+        else:
+            self._cluster.record("pod evicted", name)
 
     def _note_update(self, name, node, before):
         if not cordon.is_cordoned(node):

@@ -11,6 +11,7 @@ SIDE_EFFECTS = (
     "snapshot",
     "voter added",
     "dns restarted",
+    "dns replica moved",
     "proxy reloaded",
     "proxy restarted",
     "controller managers killed",

@@ -94,6 +94,15 @@ class ReplicaSets:
             self._kube.creation_rejections[name] = (403, QUOTA)
         return obj
 
+    def roll_out(self, name):
+        """Replace all Pods. The scheduler still counts the old ones while it places the new."""
+        old = self.list_pods(name) if name in self.sets else []
+        for _ in old:
+            self._create_pod(name, self._find_node(name))["status"] = _build_status(is_ready=True)
+        for pod in old:
+            metadata = pod["metadata"]
+            del self._kube.objects[PODS.format(metadata["namespace"])][metadata["name"]]
+
     def format_scope(self, name):
         return f"{self.sets[name].obj['metadata']['namespace']}/{name}"
 

@@ -154,7 +154,7 @@ def do_deferred_work(expansion: Expansion, plan: Plan) -> None:
             with expansion.require(f"the verification of {name}"):
                 run_task(work.check_daemon_sets(name), run.clock)
     with expansion.require("the restart of CoreDNS"):
-        work.restart_dns(list_nodes(RESTART_COREDNS))
+        work.spread_dns(list_nodes(RESTART_COREDNS))
     work.forget_deleted_nodes()
 
 

@@ -14,6 +14,7 @@ from metalk8s_expand.cluster import coredns
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned
+from metalk8s_expand.cluster.workloads.eviction import evict
 from metalk8s_expand.deployments.interface.traits import (
     CLEAN_UP_LEARNER,
     RECHECK_DAEMON_SETS,
@@ -36,7 +37,14 @@ from metalk8s_expand.platform.kubernetes.objects import (
     PodObject,
     get_name,
 )
-from metalk8s_expand.platform.messages import Command, Hint, Problem, Text, to_problem
+from metalk8s_expand.platform.messages import (
+    Command,
+    Hint,
+    Problem,
+    Text,
+    label_with_node,
+    to_problem,
+)
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.record import JournalRecord
@@ -210,14 +218,14 @@ class DeferredWorkRunner:
     """Does the work that replaces the disruptive states skipped in a deployment.
 
     It checks that new nodes have their DaemonSet Pods, instead of killing the controller managers,
-    and restarts CoreDNS once instead of once per node. Finished work is removed from the journal.
+    and spreads CoreDNS once instead of once per node. Finished work is removed from the journal.
     """
 
     run: RunContext
     # The notes of the run's report, which this class appends to.
     notes: list[Problem]
     phases: PhaseLog
-    has_restarted_dns: bool = False
+    has_moved_dns: bool = False
     # The controller managers are restarted at most once per run, for all nodes together.
     _has_started_restart: bool = False
     _is_restarting: bool = False
@@ -262,22 +270,40 @@ class DeferredWorkRunner:
                 raise
         self.run.journal.clear_deferred_work(VERIFY_DAEMON_SETS, [name])
 
-    def restart_dns(self, names: Sequence[str]) -> None:
-        """Restart CoreDNS once on behalf of all these new infra nodes, if there are any."""
+    def spread_dns(self, names: Sequence[str]) -> None:
+        """Spread CoreDNS once on behalf of all these new infra nodes, if there are any."""
         run = self.run
         if not names:
             return
+        with self.phases.measure(PhaseName.COREDNS):
+            if coredns.would_restart_spread(run.cluster.kube):
+                self._restart_dns()
+            elif replica := coredns.find_replica_to_move(run.cluster.kube):
+                self._move_dns_replica(replica)
+        run.journal.clear_deferred_work(RESTART_COREDNS, names)
+
+    def _restart_dns(self) -> None:
+        run = self.run
         run.ensure_can_continue("restarting CoreDNS")
         run.progress("", "coredns", "restarting CoreDNS, so that it can use the new infra nodes")
         # Retries reuse the timestamp, so that they do not start a second rollout.
         now = run.clock.now()
-        with self.phases.measure(PhaseName.COREDNS):
-            retry_on_conflict(
-                lambda: coredns.restart(run.cluster.kube, now),
-                TimeLimit(API_TIMEOUT_S, run.clock, POLL_INTERVAL_S),
-            )
-        self.has_restarted_dns = True
-        run.journal.clear_deferred_work(RESTART_COREDNS, names)
+        retry_on_conflict(
+            lambda: coredns.restart(run.cluster.kube, now),
+            TimeLimit(API_TIMEOUT_S, run.clock, POLL_INTERVAL_S),
+        )
+        self.has_moved_dns = True
+
+    def _move_dns_replica(self, replica: PodObject) -> None:
+        run = self.run
+        run.ensure_can_continue("moving a replica of CoreDNS")
+        run.progress("", "coredns", "moving one replica of CoreDNS to the new infra node")
+        result = evict(run.cluster.kube, replica)
+        self.has_moved_dns = not result.failed
+        if result.failed:
+            message = f"all replicas of CoreDNS stay here, as an eviction failed: {result.message}"
+            node = replica["spec"]["nodeName"]
+            self.notes.append(label_with_node("coredns-on-one-node", node, message))
 
     def forget_deleted_nodes(self) -> None:
         """Drop the deferred work of deleted Nodes from the journal."""

@@ -224,13 +224,10 @@ def run_final_checks(
     if run.stop_requested():
         return []
     with run.keep_alive(interruptible=True):
-        if expansion.deferred_work.has_restarted_dns:
+        if expansion.deferred_work.has_moved_dns:
             _wait_for_dns_rollout(run)
         is_due = verification.COREDNS in run.journal.record.pending_checks
         problems = _wait_for_addons(run) if is_due else []
-        if expansion.deferred_work.has_restarted_dns:
-            with expansion.attempt("the check of CoreDNS's nodes"):
-                expansion.notes += coredns.find_shared_node(run.cluster.kube)
         pod_verification.verify_remaining_nodes(expansion, plan, names)
         expansion.pod_test.clean_up(run.stoppable_clock)
     return problems
@@ -325,7 +322,7 @@ def _explain_loss(
 
 
 def _wait_for_dns_rollout(run: RunContext) -> None:
-    """Wait until the restart of CoreDNS has replaced its Pods.
+    """Wait until the restart or the eviction has replaced the Pods of CoreDNS.
 
     Until then, the old Pods make CoreDNS look available, although they are about to stop.
     """
