@@ -2,7 +2,9 @@
 
 Operators paste commands into a shell, so the console must know where they are to keep each on one
 line. Compose with ``Hint("uncordon it: ", command)``: an f-string would keep only the characters.
-In JSON, text is a plain string, and the key ``commands`` of the same object lists its commands.
+
+In JSON, text is a plain string, and the key ``commands`` of the same object lists its commands. A
+list of texts such as ``notes`` has a second list such as ``note_details``, in the same order.
 """
 
 from __future__ import annotations
@@ -11,25 +13,21 @@ import json
 import re
 import shlex
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from decimal import Decimal
 from typing import Protocol, TypedDict
 
 RUNNER_PREFIX = "salt-run metalk8s_expand."
-
-# Salt parses each argument as YAML, which turns these strings into a number, a boolean or null.
-_YAML_NON_STRING = re.compile(
-    r"[-+]?[0-9][0-9_]*(:[0-9_]+)*(\.[0-9_]*)?([eE][-+]?[0-9]+)?|[-+]?\.[0-9_]+([eE][-+]?[0-9]+)?"
-    r"|[-+]?0[bx][0-9a-fA-F_]+|(?i:true|false|yes|no|on|off|null|none|[-+]?\.inf|\.nan)"
-)
-# Strings that need no quotes in YAML.
-_YAML_PLAIN_STRING = re.compile(r"[A-Za-z0-9_./]([\w./*?,@+=%-]|:(?! |$)| (?!$))*")
-# Characters that a shell interprets even inside double quotes.
-_SHELL_SPECIAL = re.compile(r'["$`\\!]')
-
-
-# The code of a message that has no specific one.
 GENERAL_CODE = "general"
+
+# Salt parses each argument as YAML, and keeps what does not parse, such as a glob that starts
+# with "*". So these need no YAML quotes, unless they look like a number, a boolean or null.
+_PLAIN_STRING = re.compile(r"[A-Za-z0-9_./*]([\w./*?,@+=%\[\]-]|:(?! |$)| (?!$))*")
+_OTHER_SCALAR = re.compile(
+    r"([0-9][0-9_]*(:[0-9_]+)*(\.[0-9_]*)?|\.[0-9_]+)([eE][-+]?[0-9]+)?|0[bx][0-9a-fA-F_]+"
+    r"|(?i:true|false|yes|no|on|off|null|none|\.inf|\.nan)"
+)
+_SPECIAL_IN_DOUBLE_QUOTES = re.compile(r'["$`\\!]')
 
 
 class Message(Protocol):
@@ -47,8 +45,6 @@ class Command:
     """A command line that is ready to be pasted into a shell."""
 
     text: str
-    # The runner function. Empty for any other command, and after a trip through JSON.
-    function: str = field(default="", compare=False)
 
     def __str__(self) -> str:
         return self.text
@@ -60,17 +56,13 @@ class Command:
 
 @dataclass(frozen=True, init=False)
 class Hint:
-    """Text that may suggest commands. It is built by concatenating its parts."""
+    """The concatenation of its parts, with the commands that they suggest."""
 
     text: str
-    # Each of these occurs in the text.
     commands: tuple[Command, ...]
 
     def __init__(self, *parts: str | Message) -> None:
-        commands: list[Command] = []
-        for part in parts:
-            if not isinstance(part, str):
-                commands += part.commands
+        commands = [each for part in parts if not isinstance(part, str) for each in part.commands]
         object.__setattr__(self, "text", "".join(map(str, parts)))
         object.__setattr__(self, "commands", tuple(dict.fromkeys(commands)))
 
@@ -81,124 +73,36 @@ class Hint:
         return bool(self.text)
 
     def transform(self, function: Callable[[str], str]) -> Hint:
-        """Return a copy that ``function`` has escaped, truncated or redacted.
+        """Escape, truncate or redact the text as a whole.
 
-        Limits and secrets apply to the text as a whole. A command that is no longer in the text is
-        dropped, so that it cannot reveal what was removed.
+        A command that is no longer in it is dropped, so that it cannot reveal what was removed.
         """
-        texts = {each: function(each.text) for each in self.commands}
-        commands = [each if text == each.text else Command(text) for each, text in texts.items()]
-        return Hint(*split_at_commands(function(self.text), commands))
-
-    def split_at_commands(self) -> list[str | Command]:
-        return split_at_commands(self.text, self.commands)
+        return load_hint(function(self.text), [function(each.text) for each in self.commands])
 
 
 # A plain string suggests no command.
 Text = str | Command | Hint
 
 
-def join_hints(hints: Iterable[str | Message | None], separator: str = "; ") -> Hint:
-    """Join the hints that are not empty."""
-    parts: list[str | Message] = []
-    for hint in hints:
-        if hint:
-            parts += [separator, hint]
-    return Hint(*parts[1:])
-
-
-def serialize_commands(*hints: str | Message | None) -> list[str]:
-    """Return the commands of these hints, for the key ``commands`` in JSON output."""
-    return [command.text for command in join_hints(hints).commands]
-
-
-def load_hint(text: str | None, commands: Iterable[str] | None) -> Hint:
-    """Rebuild a hint from JSON, with those of the commands that occur in its text."""
-    return Hint(*split_at_commands(text or "", map(Command, commands or ())))
-
-
-def split_at_commands(text: str, commands: Iterable[Command]) -> list[str | Command]:
-    """Return the commands that occur in a text and the text around them, in reading order."""
-    present = {each.text: each for each in commands if each.text and each.text in text}
-    if not present:
-        return [text]
-    # One command can be the start of another, so the longest has to match first.
-    pattern = "|".join(map(re.escape, sorted(present, key=len, reverse=True)))
-    return [present.get(piece, piece) for piece in re.split(f"({pattern})", text)]
-
-
-def chain_commands(*commands: Command) -> Command:
-    """Return one command line that runs each command if the previous one succeeded."""
-    return Command(" && ".join(command.text for command in commands))
-
-
-def build_command(function: str, *args: object, **kwargs: object) -> Command:
-    """Return the ``salt-run`` command that calls a runner function with these arguments.
-
-    For example, ``build_command("expand", "w-1", redeploy=True)`` returns
-    ``salt-run metalk8s_expand.expand w-1 redeploy=True``. Each argument is quoted so that it
-    survives both the shell and Salt's YAML parsing. Keyword arguments that are None are omitted.
-    """
-    words = [_format_yaml_value(value) for value in args]
-    for name, value in kwargs.items():
-        if value is not None:
-            words.append(f"{name}={_format_yaml_value(value)}")
-    text = " ".join([RUNNER_PREFIX + function, *map(_quote_for_shell, words)])
-    return Command(text, function)
-
-
-def _quote_for_shell(word: str) -> str:
-    # YAML's single quotes are easier to read inside double quotes than escaped by shlex.
-    if "'" in word and not _SHELL_SPECIAL.search(word):
-        return f'"{word}"'
-    return shlex.quote(word)
-
-
-def _format_yaml_value(value: object) -> str:
-    """Return the text that Salt's command-line parser reads back as this value."""
-    if isinstance(value, str):
-        if _YAML_PLAIN_STRING.fullmatch(value) and not _YAML_NON_STRING.fullmatch(value):
-            return value
-        return "'" + value.replace("'", "''") + "'"
-    if isinstance(value, bool):
-        return str(value)
-    if isinstance(value, float):
-        # Avoid exponents: Salt parses 1e+06 as a string.
-        return f"{Decimal(repr(value)):f}".removesuffix(".0")
-    return json.dumps(value)
-
-
-# Messages for the operator that also carry a machine-readable code and a node name.
-#
-# The class ``Problem`` is used for all of them: problems, which make a command fail, and notes and
-# warnings, which only inform.
-#
-# In JSON output, a list of message texts such as ``notes`` is accompanied by a list such as
-# ``note_details``, which has the code, node and commands of each message, in the same order.
-
-
 class ProblemData(TypedDict):
-    """The details of a problem, note or warning, as they appear in JSON output."""
-
     code: str
     node: str | None
-    # The text without the prefix that names the node, such as "node w-1: ".
+    # The text without its prefix.
     message: str
     commands: list[str]
 
 
 @dataclass(frozen=True, init=False)
 class Problem:
-    """A message for the operator, with a machine-readable code and the node that it is about."""
+    """A reason for a failure, or a note or warning that only informs."""
 
-    # Identifies the cause. Codes are part of the public interface.
+    # Part of the public interface.
     code: str
     message: Hint
-    # The node that the message is about, if it is about exactly one.
+    # Set if the message is about exactly one node.
     node: str | None
-    # The start of the text, which names the node, such as "node w-1: " or "Node w-1 ". When the
-    # terminal output merges identical messages about several nodes, it replaces the prefix with the
-    # list of names. The prefix is empty if the message names the node elsewhere.
+    # The start of the text if it names the node, such as "node w-1: ". When the console merges the
+    # messages of several nodes, their names replace it.
     prefix: str
 
     def __init__(
@@ -221,16 +125,14 @@ class Problem:
         return self.message.commands
 
     def prepend(self, *parts: str | Message) -> Problem:
-        """Return a copy with ``parts`` in front of the whole text, including its prefix."""
         return Problem(self.code, Hint(*parts, self), self.node)
 
     def extend(self, *parts: str | Message) -> Problem:
         return Problem(self.code, Hint(self.message, *parts), self.node, self.prefix)
 
     def transform(self, function: Callable[[str], str]) -> Problem:
-        """Return a copy that ``function`` has escaped, truncated or redacted."""
         # The prefix is kept apart, or a message about a node named "token" would be its secret.
-        node = None if self.node is None else function(self.node)
+        node = self.node and function(self.node)
         return Problem(self.code, self.message.transform(function), node, function(self.prefix))
 
     def as_dict(self) -> ProblemData:
@@ -244,45 +146,92 @@ class Problem:
 
 @dataclass(frozen=True)
 class MessageList:
-    """Messages that are shown as a list below a title."""
-
     title: str
     messages: Sequence[Problem]
 
 
+def join_hints(hints: Iterable[str | Message | None], separator: str = "; ") -> Hint:
+    """Join the hints that are not empty."""
+    parts = [part for hint in hints if hint for part in (separator, hint)]
+    return Hint(*parts[1:])
+
+
+def split_at_commands(text: str, commands: Iterable[Command]) -> list[str | Command]:
+    """Return the commands that occur in a text and the text around them, in reading order."""
+    present = {each.text: each for each in commands if each.text and each.text in text}
+    if not present:
+        return [text]
+    # One command can be the start of another, so the longest has to match first.
+    pattern = "|".join(map(re.escape, sorted(present, key=len, reverse=True)))
+    return [present.get(piece, piece) for piece in re.split(f"({pattern})", text)]
+
+
+def chain_commands(*commands: Command) -> Command:
+    return Command(" && ".join(command.text for command in commands))
+
+
+def build_command(function: str, *args: object, **kwargs: object) -> Command:
+    """Build a call of our runner whose arguments survive the shell and Salt. None is omitted."""
+    words = [_format_for_salt(value) for value in args]
+    words += [f"{key}={_format_for_salt(each)}" for key, each in kwargs.items() if each is not None]
+    return Command(" ".join([RUNNER_PREFIX + function, *map(_quote_for_shell, words)]))
+
+
+def _format_for_salt(value: object) -> str:
+    if isinstance(value, str):
+        is_plain = _PLAIN_STRING.fullmatch(value) and not _OTHER_SCALAR.fullmatch(value)
+        return value if is_plain else "'" + value.replace("'", "''") + "'"
+    if isinstance(value, float):
+        # Salt parses 1e+06 as a string.
+        return f"{Decimal(repr(value)):f}".removesuffix(".0")
+    return str(value) if isinstance(value, bool) else json.dumps(value)
+
+
+def _quote_for_shell(word: str) -> str:
+    # YAML's single quotes are easier to read inside double quotes than escaped by shlex.
+    if "'" in word and not _SPECIAL_IN_DOUBLE_QUOTES.search(word):
+        return f'"{word}"'
+    return shlex.quote(word)
+
+
 def describe_node(code: str, name: str, predicate: Text) -> Problem:
-    """Build a message about a Node object, such as "Node w-1 is not Ready"."""
+    """Build a message such as "Node w-1 is not Ready"."""
     return Problem(code, predicate, name, prefix=f"Node {name} ")
 
 
 def label_with_node(code: str, name: str, message: Text) -> Problem:
-    """Build a message that follows the node's name and a colon: "w-1: nothing to change"."""
+    """Build a message such as "w-1: nothing to change"."""
     return Problem(code, message, name, prefix=f"{name}: ")
 
 
 def to_problem(message: str | Message) -> Problem:
-    """Give a text the code "general". A ``Problem`` keeps its own code."""
-    if isinstance(message, Problem):
-        return message
-    return Problem(GENERAL_CODE, message)
+    return message if isinstance(message, Problem) else Problem(GENERAL_CODE, message)
+
+
+def serialize_commands(*hints: str | Message | None) -> list[str]:
+    return [command.text for command in join_hints(hints).commands]
 
 
 def serialize_texts(messages: Iterable[Problem]) -> list[str]:
-    return [str(message) for message in messages]
+    return list(map(str, messages))
 
 
 def serialize_details(messages: Iterable[Problem]) -> list[ProblemData]:
     return [to_problem(message).as_dict() for message in messages]
 
 
+def load_hint(text: str | None, commands: Iterable[str] | None) -> Hint:
+    """Mark those of the commands that occur in a plain text."""
+    return Hint(*split_at_commands(text or "", map(Command, commands or ())))
+
+
 def load_problems(texts: Sequence[str], details: Sequence[ProblemData] | None) -> list[Problem]:
-    """Rebuild messages from the two lists in stored JSON. Without details, they have no code."""
+    """Early releases stored no details, so their messages get the general code."""
     if details is None or len(details) != len(texts):
-        return [to_problem(text) for text in texts]
+        return list(map(to_problem, texts))
     problems = []
     for text, detail in zip(texts, details, strict=True):
-        prefix_length = max(len(text) - len(detail["message"]), 0) if detail["node"] else 0
-        prefix = text[:prefix_length]
-        message = load_hint(text[prefix_length:], detail.get("commands"))
-        problems.append(Problem(detail["code"], message, detail["node"], prefix))
+        start = max(len(text) - len(detail["message"]), 0) if detail["node"] else 0
+        message = load_hint(text[start:], detail.get("commands"))
+        problems.append(Problem(detail["code"], message, detail["node"], text[:start]))
     return problems

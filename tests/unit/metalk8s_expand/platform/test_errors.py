@@ -1,6 +1,4 @@
-"""Every error has an exit code, and its text gives the operation, node, cause and hint."""
-
-from __future__ import annotations
+"""An error has an exit code, keeps its codes and commands, and is safe to print."""
 
 import json
 import pickle
@@ -10,8 +8,28 @@ import mock
 import pytest
 
 from metalk8s_expand.platform import documentation, errors
+from metalk8s_expand.platform.console.messages import load_error
 from metalk8s_expand.platform.documentation import locate_document
-from metalk8s_expand.platform.messages import to_problem
+from metalk8s_expand.platform.errors import DeployError, InvalidField, SettingsError
+from metalk8s_expand.platform.messages import (
+    Command,
+    Hint,
+    build_command,
+    chain_commands,
+    label_with_node,
+    to_problem,
+)
+
+STATUS, LOGS = build_command("status"), build_command("logs", "w-1")
+KEY_START, KEY = "-----BEGIN OPENSSH PRIVATE KEY----- ", "c2VjcmV0"
+ERROR = DeployError(
+    Hint("it failed, see ", STATUS),
+    node="w-1",
+    hint=Hint(STATUS, "; or: ", chain_commands(STATUS, LOGS)),
+    log=LOGS,
+    job="42",
+    problems=[InvalidField("a:b", {0}, "is odd", "fix it"), label_with_node("gone", "w-2", "gone")],
+)
 
 
 @pytest.mark.parametrize(
@@ -26,64 +44,79 @@ from metalk8s_expand.platform.messages import to_problem
         ("DeadlineError", 7, True),
         ("DeployError", 8, False),
         ("LockedError", 9, True),
+        ("StoppedError", 10, False),
     ],
 )
-def test_errors_have_retcode_and_retry(name: str, retcode: int, retry: bool) -> None:
-    error = getattr(errors, name)("m")
-    assert (error.retcode, error.retry) == (retcode, retry)
-    assert isinstance(error, errors.ExpandError)
-    assert error.as_dict()["type"] == name
-
-
-def test_text_contains_all_fields() -> None:
-    problem = errors.InvalidField("a:b", 0, "is not a port", "write one")
-    error = errors.DeployError(
-        "state x failed",
-        node="w-1",
-        hint="mend it",
-        log="/var/log/x",
-        job="42",
-        problems=[problem, "p2"],
+def test_class_decides_the_exit_code(name, retcode, retry):
+    data = getattr(errors, name)("m").as_dict()
+    assert (data["type"], data["retcode"], data["retry"], data["text"]) == (
+        name,
+        retcode,
+        retry,
+        "m",
     )
-    assert str(error).splitlines() == [
-        "node w-1: state x failed",
-        "  - a:b: is not a port (found 0); write one",
-        "  - p2",
-        "  do next: mend it",
+
+
+def test_text_has_every_field():
+    assert str(ERROR).splitlines() == [
+        f"node w-1: {ERROR.message}",
+        "  - a:b: is odd (found {0}); fix it",
+        "  - w-2: gone",
+        f"  do next: {ERROR.hint}",
         "  job: 42",
-        "  log: /var/log/x",
+        f"  log: {LOGS}",
     ]
 
 
-def test_text_of_bare_message_is_message() -> None:
-    assert str(errors.ExpandError("m")) == "m"
+def test_error_survives_pickle_and_json():
+    data = json.loads(json.dumps(pickle.loads(pickle.dumps(ERROR)).as_dict()))
+    loaded = load_error(data)
+
+    assert data == ERROR.as_dict()
+    assert (loaded.headline, loaded.hint, loaded.log) == (ERROR.headline, ERROR.hint, ERROR.log)
+    assert [each.code for each in loaded.problems] == ["invalid-field", "gone"]
+    assert loaded.problems[1] == ERROR.problems[1]
 
 
-def test_dict_with_odd_values_is_json() -> None:
-    error = errors.SettingsError("m", problems=[errors.InvalidField("a", {1, 2}, "is odd"), "text"])
-    data = json.loads(json.dumps(error.as_dict()))
-    assert data["problems"][0]["value"] == "{1, 2}"
-    assert data["problems"][1] == "text"
-    assert data["text"] == str(error)
+def test_wrapped_error_is_one_line_with_its_code_node_and_commands():
+    problem = ERROR.as_problem.prepend("the cleanup failed: ").extend("; or: ", Command("ls"))
+
+    [detail] = DeployError("m", problems=[problem]).as_dict()["problem_details"]
+
+    assert (detail["code"], detail["node"]) == (ERROR.code, "w-1")
+    assert detail["commands"] == [*ERROR.as_dict()["commands"], "ls"]
+    assert "job: 42" in detail["message"] and "\\n" not in detail["message"]
 
 
-def test_errors_can_be_pickled() -> None:
-    error = pickle.loads(
-        pickle.dumps(errors.QuorumError("m", node="n", problems=[to_problem("p")]))
-    )
-    assert (error.message, error.node, error.problems) == ("m", "n", (to_problem("p"),))
+@pytest.mark.parametrize(
+    "text", [Hint(KEY_START, Command(f"cat {KEY}")), Hint(Command(f"cat {KEY_START}{KEY}"))]
+)
+def test_no_field_or_command_reveals_a_secret(text):
+    problems = [
+        label_with_node("node-drift", text.text, text),
+        InvalidField(text.text, text.text, text.text, text),
+        InvalidField("ssh", [text.text], "is a list"),
+    ]
+    error = SettingsError(text, node=text.text, hint=text, problems=problems)
+    assert KEY not in json.dumps(error.as_dict())
 
 
-def test_error_is_one_line_as_a_problem_of_another() -> None:
-    """Lines inside of a problem would be printed as escapes."""
-    inner = errors.UnreachableError(
-        "no route", node="w-1", hint="check the address", log="sshd's log"
-    )
-    assert str(inner.as_problem) == "node w-1: no route; check the address; log: sshd's log"
-    assert "\\n" not in str(errors.UnreachableError("not every host", problems=[inner.as_problem]))
-    assert (
-        str(errors.UnreachableError("no route", problems=["a", "b"]).as_problem) == "no route: a; b"
-    )
+def test_texts_are_escaped_and_bounded():
+    padding = "\x1b" + "x " * errors.MAX_MESSAGE_LENGTH
+    text = Hint(padding, STATUS, padding)
+    problems = [label_with_node("node-drift", "w-1\x1b", text), InvalidField("a", padding, "m")]
+
+    data = DeployError(text, problems=problems).as_dict()
+
+    assert data["commands"] == data["problem_details"][0]["commands"] == []
+    assert data["problem_details"][0]["node"] == "w-1\\x1b"
+    assert "\x1b" not in data["text"]
+    assert len(data["text"]) < 2.5 * errors.MAX_MESSAGE_LENGTH
+
+
+def test_problems_of_an_input_are_counted_beyond_the_limit():
+    error = SettingsError("m", problems=[to_problem("p")] * (errors.MAX_PROBLEMS + 7))
+    assert [each.text for each in error.problems[errors.MAX_PROBLEMS :]] == ["and 7 more problems"]
 
 
 def test_hint_points_to_the_documentation_of_the_newest_archive(tmp_path: Path) -> None:

@@ -1,59 +1,57 @@
-"""Lay out documents of paragraphs, lists and tables for a terminal.
+"""Documents, in which each command describes its output, and their layout for a terminal.
 
-Each command describes its output as a document: a list of blocks. A block is one section of the
-output, with an optional title and a table or a list. ``lay_out`` wraps the blocks to the terminal's
-width and omits the end of long lists. The extension's Salt outputter then turns the styles into
-colors.
-
-Operators copy paths, URLs and commands from the output, so those are never split, even if that
-makes a line too long.
+A document is a list of blocks. ``lay_out`` wraps them to the terminal's width, and omits the end
+of long lists. Operators copy paths, URLs and commands, so those are never split.
 """
 
 from __future__ import annotations
 
-import itertools
 import math
 import re
-from collections.abc import Iterable, Iterator, Sequence
+import textwrap
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from itertools import accumulate, chain, takewhile, zip_longest
 from typing import Literal, NamedTuple
 
-from metalk8s_expand.platform.messages import Command, Hint, Message, split_at_commands
+from metalk8s_expand.platform.messages import (
+    Command,
+    Hint,
+    Message,
+    load_hint,
+    serialize_commands,
+    split_at_commands,
+)
 from metalk8s_expand.platform.sanitize import escape_control_chars
 
 # The width of output that does not go to a terminal.
 DEFAULT_WIDTH = 80
-# Documents with more lines than this are shortened.
-MAX_HEIGHT = 60
 # Narrower terminals have to wrap the lines themselves.
 MIN_WIDTH = 40
+# A longer document is shortened, and so is each of its longer rows and entries.
+MAX_HEIGHT = 60
+MAX_ENTRY_LINES = 12
 # The limit for a list of node names in a table cell or a heading, in characters.
 MAX_CELL_LENGTH = 120
-COLUMN_GAP = "  "
-# The extra indentation of a paragraph's continuation lines.
+# A longer word does not keep its column wide.
+MAX_WORD_LENGTH = 40
+COLUMN_GAP = 2
 HANGING_INDENT = 2
-# A column becomes narrower than a word of up to this length only if no other column can shrink.
-MAX_UNBROKEN_WORD_LENGTH = 40
-# When a document is shortened, each entry is cut to this many lines.
-MAX_ENTRY_LINES = 12
-_WHITESPACE = re.compile(r"\s+")
-# Text for the terminal cannot contain this, because control characters are escaped.
-_COMMAND_MASK = "\0"
-# A word, or a quoted path with spaces.
-_WORD = re.compile(r"""\(?(?:'/[^']*'|"/[^"]*")\S*|\S+""")
+# Hides a character from textwrap. No text contains it, because control characters are escaped.
+_MASK = "\0"
+_QUOTED_PATH = re.compile(r"""(?<![^ (])(?:'/[^']*'|"/[^"]*")""")
 
 Style = Literal["", "title", "good", "bad", "warn", "add", "change", "remove"]
 
 
 class Segment(NamedTuple):
-    """A piece of text with one style, which determines its color."""
+    """A piece of text with one style, which the outputter turns into a color."""
 
     text: str
     style: Style = ""
 
 
 WARNING = Segment("Warning: ", "warn")
-# Only a segment has a style.
 Part = str | Message | Segment
 Line = tuple[Segment, ...]
 Row = Sequence[Part]
@@ -61,34 +59,21 @@ Row = Sequence[Part]
 
 @dataclass(frozen=True)
 class Paragraph:
-    """Text to be wrapped at spaces, except inside a command."""
-
     segments: Line
-    # The left margin, in columns.
     indent: int = 0
     # The commands that occur in the text.
     commands: tuple[Command, ...] = ()
 
 
-class _Cell(NamedTuple):
-    content: Hint
-    style: Style
-
-
-# One item of a list. When a document is shortened, its paragraphs are kept or omitted together.
+# One item of a list. Its paragraphs are kept or omitted together.
 Entry = tuple[Paragraph, ...]
 
 
 @dataclass(frozen=True)
 class Block:
-    """One section of terminal output: an optional title, followed by a table or a list.
-
-    Put the most important rows or entries first: if the output is too long, the last ones are
-    omitted.
-    """
+    """An optional title, followed by a table or a list. Put the most important items first."""
 
     title: Paragraph | None = None
-    # The column headings of the table.
     header: tuple[str, ...] = ()
     rows: tuple[Row, ...] = ()
     entries: tuple[Entry, ...] = ()
@@ -103,17 +88,10 @@ class Block:
 Document = Sequence[Block]
 
 
-class _WrappedBlock(NamedTuple):
-    block: Block
-    # The lines of the title and the table header.
-    heading: list[Line]
-    # The lines of each row or entry. They are kept apart, so that whole ones can be omitted.
-    entries: list[list[Line]]
-
-
 def build_paragraph(*parts: Part, indent: int = 0) -> Paragraph:
-    commands = Hint(*map(_to_hint, parts)).commands
-    return Paragraph(tuple(_to_segment(part) for part in parts), indent, commands)
+    segments = tuple(part if isinstance(part, Segment) else Segment(str(part)) for part in parts)
+    commands = Hint(*(part for part in parts if not isinstance(part, Segment))).commands
+    return Paragraph(segments, indent, commands)
 
 
 def build_text_block(*parts: Part, joined: bool = False) -> Block:
@@ -126,37 +104,36 @@ def build_list_block(
     """Build a bulleted list. Further lines of an item are indented below its first line."""
     entries = []
     for item in items:
-        commands = Hint(item).commands
-        first, *rest = (split_at_commands(line, commands) for line in str(item).split("\n"))
-        paragraphs = [build_paragraph("- ", Hint(*first))]
-        for line in (Hint(*parts) for parts in rest):
-            if line.text.strip():
-                paragraphs.append(build_paragraph(line, indent=4))
-        entries.append(tuple(paragraphs))
+        first, *rest = (load_hint(line, serialize_commands(item)) for line in str(item).split("\n"))
+        below = [build_paragraph(line, indent=4) for line in rest if line.text.strip()]
+        entries.append((build_paragraph("- ", first), *below))
     return Block(title, entries=tuple(entries), noun=noun)
 
 
 def lay_out(
     document: Document, width: int = DEFAULT_WIDTH, height: int | None = MAX_HEIGHT
 ) -> list[Line]:
-    """Wrap a document to ``width`` columns, and shorten its longest blocks to fit ``height`` lines.
-
-    Titles and the first entry of each block always remain. With ``height=None``, everything does.
-    """
+    """Titles and the first item of each block remain, even if they exceed the height."""
     width = max(width, MIN_WIDTH)
-    blocks = [_wrap_block(block, width) for block in document]
-    lines = _join_blocks(blocks, None, width)
-    if height is None or all(block.complete for block in document):
+    wrapped = [(block, *_wrap_block(block, width)) for block in document]
+
+    def join_blocks(limit: int | None) -> list[Line]:
+        lines: list[Line] = []
+        for block, heading, items in wrapped:
+            if lines and not block.joined:
+                lines.append(())
+            if limit and not block.complete:
+                lines += chain(heading, *_shorten(items, limit, width, block.noun))
+            else:
+                lines += chain(heading, *items)
         return lines
-    for max_block_lines in range(height, 0, -1):
-        if _count_screen_lines(lines, width) <= height:
+
+    # One limit for all blocks takes the lines from the longest ones.
+    for limit in (None, *range(height or 0, 0, -1)):
+        lines = join_blocks(limit)
+        if height is None or _measure_height(lines, width) <= height:
             break
-        lines = _join_blocks(blocks, max_block_lines, width)
     return lines
-
-
-def strip_styles(lines: Iterable[Line]) -> str:
-    return "\n".join(_join_text(line) for line in lines)
 
 
 def render_text(
@@ -165,224 +142,147 @@ def render_text(
     return strip_styles(lay_out(document, width, height))
 
 
+def strip_styles(lines: Iterable[Line]) -> str:
+    return "\n".join(map(_get_text, lines))
+
+
 def locate_styles(lines: Iterable[Line]) -> list[tuple[int, int, int, str]]:
-    """Return (line number, start column, end column, style) for each styled piece of text.
-
-    This lets a runner return plain text, which the Salt outputter can still color.
-    """
-    ranges: list[tuple[int, int, int, str]] = []
-    for line_number, line in enumerate(lines):
-        start = 0
-        for segment in line:
-            end = start + len(segment.text)
-            if segment.style:
-                ranges.append((line_number, start, end, segment.style))
-            start = end
-    return ranges
+    """Return (line, start, end, style), with which the outputter colors the plain text."""
+    return [
+        (number, end - len(segment.text), end, segment.style)
+        for number, line in enumerate(lines)
+        for segment, end in zip(line, accumulate(len(each.text) for each in line), strict=True)
+        if segment.style
+    ]
 
 
-def _to_segment(part: Part) -> Segment:
-    return part if isinstance(part, Segment) else Segment(str(part))
-
-
-def _to_hint(part: Part) -> Hint:
-    return Hint(part.text if isinstance(part, Segment) else part)
-
-
-def _clean_text(text: str) -> str:
-    return escape_control_chars(" ".join(text.split()))
-
-
-def _join_text(segments: Iterable[Segment]) -> str:
+def _get_text(segments: Iterable[Segment]) -> str:
     return "".join(segment.text for segment in segments)
 
 
-def _wrap_block(block: Block, width: int) -> _WrappedBlock:
-    heading = _wrap_paragraph(block.title, width) if block.title else []
-    entries: list[list[Line]] = []
+def _measure_height(lines: Iterable[Line], width: int) -> int:
+    """A terminal continues a long line on the next one."""
+    return sum(math.ceil(len(_get_text(line)) / width) or 1 for line in lines)
+
+
+def _count_fitting(heights: Iterable[int], limit: int) -> int:
+    return len(list(takewhile(lambda total: total <= limit, accumulate(heights))))
+
+
+def _shorten(items: Sequence[list[Line]], limit: int, width: int, noun: str) -> list[list[Line]]:
+    kept = [_shorten_item(item, width) for item in items[:limit]]
+    count = _count_fitting((_measure_height(item, width) for item in kept), limit) or 1
+    if count >= len(items):
+        return kept
+    return [
+        *kept[:count],
+        [(Segment(f"  … and {len(items) - count} more {noun}: see --out=json"),)],
+    ]
+
+
+def _shorten_item(lines: list[Line], width: int) -> list[Line]:
+    heights = [_measure_height([line], width) for line in lines]
+    if sum(heights) <= MAX_ENTRY_LINES:
+        return lines
+    kept = lines[: _count_fitting(heights, MAX_ENTRY_LINES - 1)]
+    # A host can send any amount of text that looks like one path.
+    return [*(kept or [(Segment(_get_text(lines[0])[:width]),)]), (Segment("    …"),)]
+
+
+def _wrap_block(block: Block, width: int) -> tuple[list[Line], list[list[Line]]]:
+    """Return the lines of the title and the header, and those of each row or entry."""
+    heading = _wrap(block.title, width) if block.title else []
+    items = []
     if block.rows:
-        entries = _wrap_table(block.header, block.rows, width)
-        if block.header:
-            heading += entries.pop(0)
-    for entry in block.entries:
-        entries.append([line for paragraph in entry for line in _wrap_paragraph(paragraph, width)])
-    return _WrappedBlock(block, heading, entries)
+        header = [[Segment(text, "title") for text in block.header]] if block.header else []
+        items = _wrap_table([*header, *block.rows], width)
+        heading += items.pop(0) if header else []
+    items += [[line for each in entry for line in _wrap(each, width)] for entry in block.entries]
+    return heading, items
 
 
-def _join_blocks(
-    blocks: Iterable[_WrappedBlock], max_block_lines: int | None, width: int
-) -> list[Line]:
-    """Unless ``max_block_lines`` is None, each table or list is cut to about that many lines."""
-    lines: list[Line] = []
-    for wrapped in blocks:
-        if lines and not wrapped.block.joined:
-            lines.append(())
-        lines += wrapped.heading
-        if max_block_lines is None or wrapped.block.complete:
-            lines += itertools.chain.from_iterable(wrapped.entries)
-        else:
-            lines += _shorten_entries(wrapped, max_block_lines, width)
-    return lines
+def _wrap_table(rows: Sequence[Row], width: int) -> list[list[Line]]:
+    cells = [list(map(build_paragraph, row)) for row in rows]
+    widths = _fit_columns(list(zip(*cells, strict=True)), width)
+
+    def wrap_row(row: Sequence[Paragraph]) -> Iterable[Line]:
+        wrapped = [_wrap(cell, room, hanging=0) for cell, room in zip(row, widths, strict=True)]
+        for pieces in zip_longest(*wrapped, fillvalue=()):
+            line: Line = ()
+            padding = 0
+            for piece, room in zip(pieces, widths, strict=True):
+                if piece:
+                    line += (Segment(" " * padding), *piece)
+                    padding = 0
+                padding += max(room - len(_get_text(piece)), 0) + COLUMN_GAP
+            yield line
+
+    return [list(wrap_row(row)) for row in cells]
 
 
-def _shorten_entries(wrapped: _WrappedBlock, max_lines: int, width: int) -> list[Line]:
-    """Keep the first row or entry, and as many more as fit. A last line counts the rest."""
-    lines: list[Line] = []
-    used = 0
-    for index, entry in enumerate(wrapped.entries):
-        entry_lines = _shorten_entry(entry, width)
-        used += _count_screen_lines(entry_lines, width)
-        if index > 0 and used > max_lines:
-            omitted = len(wrapped.entries) - index
-            lines.append((Segment(f"  … and {omitted} more {wrapped.block.noun}: see --out=json"),))
-            break
-        lines += entry_lines
-    return lines
-
-
-def _shorten_entry(entry: list[Line], width: int) -> list[Line]:
-    """Cut a row or list entry to ``MAX_ENTRY_LINES`` lines on the screen."""
-    if _count_screen_lines(entry, width) <= MAX_ENTRY_LINES:
-        return entry
-    room = MAX_ENTRY_LINES - 1
-    lines = []
-    for line in entry:
-        room -= _count_screen_lines([line], width)
-        if room < 0:
-            break
-        lines.append(line)
-    if not lines:
-        # A host can send any amount of text that looks like one path.
-        lines.append((Segment(_join_text(entry[0])[:width]),))
-    return [*lines, (Segment("    …"),)]
-
-
-def _count_screen_lines(lines: Iterable[Line], width: int) -> int:
-    """Count lines as a terminal shows them: it continues a long line on the next one."""
-    return sum(math.ceil(len(_join_text(line)) / width) or 1 for line in lines)
-
-
-def _wrap_paragraph(paragraph: Paragraph, width: int) -> list[Line]:
-    """Wrap a paragraph, preserving the style of each character."""
-    characters = _split_characters(paragraph.segments)
-    commands = [Command(_clean_text(command.text)) for command in paragraph.commands]
-    text = Hint(*split_at_commands(_join_text(characters).rstrip(), commands))
-    indent = paragraph.indent
-    lines = []
-    for start, end in _break_lines(text, width - indent, width - indent - HANGING_INDENT):
-        lines.append(_merge_segments([Segment(" " * indent), *characters[start:end]]))
-        indent = paragraph.indent + HANGING_INDENT
-    return lines
-
-
-def _split_characters(segments: Iterable[Segment]) -> list[Segment]:
-    """Return one segment per character, with whitespace collapsed and control codes escaped."""
-    characters: list[Segment] = []
-    for segment in segments:
-        for character in escape_control_chars(_WHITESPACE.sub(" ", segment.text)):
-            is_word_start = not characters or characters[-1].text == " "
-            if character == " " and is_word_start:
-                continue
-            characters.append(Segment(character, segment.style))
-    return characters
-
-
-def _merge_segments(segments: Iterable[Segment]) -> Line:
-    """Merge adjacent segments of the same style, and strip trailing spaces."""
-    non_empty = [segment for segment in segments if segment.text]
-    merged = []
-    for style, group in itertools.groupby(non_empty, lambda segment: segment.style):
-        merged.append(Segment(_join_text(group), style))
-    while merged and not merged[-1].text.rstrip():
-        merged.pop()
-    if merged:
-        merged[-1] = Segment(merged[-1].text.rstrip(), merged[-1].style)
-    return tuple(merged)
-
-
-def _wrap_table(header: Sequence[str], rows: Sequence[Row], width: int) -> list[list[Line]]:
-    """Return the lines of each table row, starting with the header if there is one."""
-    table = []
-    if header:
-        table.append([_Cell(Hint(heading), "title") for heading in header])
-    for row in rows:
-        table.append([_clean_cell(cell) for cell in row])
-    columns = list(zip(*table, strict=True))
-    available_width = width - len(COLUMN_GAP) * (len(columns) - 1)
-    widths = _fit_columns(columns, available_width)
-    return [_wrap_row(row, widths) for row in table]
-
-
-def _clean_cell(cell: Part) -> _Cell:
-    return _Cell(_to_hint(cell).transform(_clean_text), _to_segment(cell).style)
-
-
-def _fit_columns(columns: Sequence[Sequence[_Cell]], available_width: int) -> list[int]:
-    """Return column widths that fit in ``available_width``, shrinking the widest columns first.
-
-    A column becomes narrower than its longest word only if no other column can shrink.
-    """
-    widths = []
-    word_widths = []
+def _fit_columns(columns: Sequence[Sequence[Paragraph]], width: int) -> list[int]:
+    """Narrow the widest columns. Those that would have to split a word come last."""
+    widths, word_widths = [], []
     for column in columns:
-        widths.append(max(len(cell.content.text) for cell in column))
-        words = (word for cell in column for word in _find_words(cell.content))
-        longest_word = max((len(word.group()) for word in words), default=1)
-        word_widths.append(min(longest_word, MAX_UNBROKEN_WORD_LENGTH))
-
-    for min_widths in (word_widths, [1] * len(widths)):
-        while sum(widths) > available_width:
-            shrinkable = [index for index, width in enumerate(widths) if width > min_widths[index]]
-            if not shrinkable:
-                break
-            widest = max(shrinkable, key=lambda index: widths[index])
-            widths[widest] -= 1
+        texts = [_mask(_get_text(_clean(cell.segments)), cell.commands) for cell in column]
+        longest_word = max(len(word) for text in texts for word in text.split(" "))
+        widths.append(min(max(map(len, texts)), width))
+        word_widths.append(min(longest_word, MAX_WORD_LENGTH))
+    for _ in range(sum(widths) + COLUMN_GAP * (len(widths) - 1) - width):
+        widest = max(range(len(widths)), key=lambda i: (widths[i] > word_widths[i], widths[i]))
+        widths[widest] -= 1
     return widths
 
 
-def _wrap_row(row: Sequence[_Cell], widths: Sequence[int]) -> list[Line]:
-    wrapped_cells = []
-    for cell, width in zip(row, widths, strict=True):
-        spans = _break_lines(cell.content, width, width)
-        wrapped_cells.append([cell.content.text[start:end] for start, end in spans])
-
-    lines = []
-    for texts in itertools.zip_longest(*wrapped_cells, fillvalue=""):
-        segments = []
-        for text, cell, width in zip(texts, row, widths, strict=True):
-            padding = " " * (width - len(text)) + COLUMN_GAP
-            segments += [Segment(text, cell.style), Segment(padding)]
-        lines.append(_merge_segments(segments))
-    return lines
+def _wrap(paragraph: Paragraph, width: int, hanging: int = HANGING_INDENT) -> list[Line]:
+    segments = _clean(paragraph.segments)
+    masked = _mask(_get_text(segments), paragraph.commands)
+    lines: list[Line] = []
+    end = 0
+    for piece in _break_lines(masked, max(width - paragraph.indent, 1), hanging):
+        start = masked.index(piece, end)
+        end = start + len(piece)
+        indent = paragraph.indent + (hanging if lines else 0)
+        lines.append((Segment(" " * indent), *_slice(segments, start, end)))
+    return lines or [()]
 
 
-def _break_lines(hint: Hint, width: int, next_width: int) -> list[tuple[int, int]]:
-    """Return the start and end of each line in a text whose words are separated by single spaces.
-
-    The first line has room for ``width`` characters, and the others for ``next_width``. A path or
-    a command that does not fit gets a longer line of its own. Other words are split if necessary.
-    """
-    if len(hint.text) <= width:
-        return [(0, len(hint.text))]
-    width, next_width = max(width, 1), max(next_width, 1)
-    lines: list[tuple[int, int]] = []
-    for word in _find_words(hint):
-        start, end = word.span()
-        if lines and end - lines[-1][0] <= (width if len(lines) == 1 else next_width):
-            lines[-1] = (lines[-1][0], end)
-            continue
-        is_protected = _COMMAND_MASK in word.group() or "/" in word.group()
-        while start < end:
-            line_end = end if is_protected else min(start + (next_width if lines else width), end)
-            lines.append((start, line_end))
-            start = line_end
-    return lines or [(0, 0)]
-
-
-def _find_words(hint: Hint) -> Iterator[re.Match[str]]:
-    # With its spaces masked, a command forms one word with the punctuation around it.
-    masked = "".join(
-        _COMMAND_MASK * len(part.text) if isinstance(part, Command) else part
-        for part in hint.split_at_commands()
+def _break_lines(masked: str, width: int, hanging: int) -> Iterable[str]:
+    wrapper = textwrap.TextWrapper(
+        width, subsequent_indent=" " * hanging, break_long_words=False, break_on_hyphens=False
     )
-    return _WORD.finditer(masked)
+    for line in wrapper.wrap(masked):
+        if len(line) <= width or _MASK in line or "/" in line:
+            yield line.lstrip()
+        else:
+            # It is one word, and nothing that anyone copies.
+            yield from textwrap.wrap(line.lstrip(), width - hanging)
+
+
+def _clean(segments: Iterable[Segment]) -> list[Segment]:
+    """Collapse whitespace, also between segments, and escape control characters."""
+    cleaned: list[Segment] = []
+    for raw, style in segments:
+        text = escape_control_chars(re.sub(r"\s+", " ", raw))
+        if not cleaned or cleaned[-1].text.endswith(" "):
+            text = text.lstrip()
+        if text:
+            cleaned.append(Segment(text, style))
+    return cleaned
+
+
+def _mask(text: str, commands: Iterable[Command]) -> str:
+    """Make one word of each command and quoted path, without changing any position."""
+    cleaned = [Command(_get_text(_clean([Segment(each.text)])).rstrip()) for each in commands]
+    masked = "".join(
+        _MASK * len(part.text) if isinstance(part, Command) else part
+        for part in split_at_commands(text, cleaned)
+    )
+    return _QUOTED_PATH.sub(lambda path: _MASK * len(path[0]), masked).rstrip()
+
+
+def _slice(segments: Iterable[Segment], start: int, end: int) -> Iterable[Segment]:
+    for text, style in segments:
+        if piece := text[max(start, 0) : max(end, 0)]:
+            yield Segment(piece, style)
+        start, end = start - len(text), end - len(text)

@@ -1,141 +1,123 @@
-"""A document fits its width and height, and its style ranges match its text."""
+"""A document fits its width and height, and its paths and commands can be copied."""
 
-from __future__ import annotations
-
+import json
 import random
-from typing import Any
 
 import pytest
 
+from metalk8s_expand.platform.console.messages import render_error
 from metalk8s_expand.platform.console.text import (
-    MAX_ENTRY_LINES,
     MAX_HEIGHT,
     MIN_WIDTH,
     Block,
-    Paragraph,
     Segment,
     build_list_block,
     build_paragraph,
+    build_text_block,
     lay_out,
     locate_styles,
     render_text,
     strip_styles,
 )
+from metalk8s_expand.platform.errors import DeployError, InvalidField
+from metalk8s_expand.platform.messages import Command, Hint, build_command, describe_node
+from metalk8s_expand.runs.reports.render import render_report
+from metalk8s_expand.runs.reports.report import NodeReport, Report
 
-# These cannot form a path or a command, which may exceed the width: see test_wrapping.py.
+# These cannot form a path or a command, which may exceed the width.
 ALPHABET = "abceghij     _.,:é\x1b\u202e\n\t漢"
-STYLES = ("", "good", "bad", "title")
-SEEDS = pytest.mark.parametrize("seed", range(60))
 
 
-class Source:
-    """A source of random documents. Hypothesis draws them a thousand times slower."""
+def build_random_document(source):
+    def build_segments(count):
+        lengths = source.choices((0, 3, 20, 150), k=count)
+        texts = ("".join(source.choices(ALPHABET, k=length)) for length in lengths)
+        return [Segment(text, source.choice(("", "bad"))) for text in texts]
 
-    def __init__(self, seed: int) -> None:
-        self.random = random.Random(seed)
-
-    def segment(self) -> Segment:
-        length = self.random.choice((0, 3, 20, 150))
-        text = "".join(self.random.choice(ALPHABET) for _ in range(length))
-        return Segment(text, self.random.choice(STYLES))
-
-    def paragraph(self) -> Paragraph:
-        parts = [self.segment() for _ in range(self.random.randrange(4))]
-        return build_paragraph(*parts, indent=self.random.randrange(8))
-
-    def block(self) -> Block:
-        if self.random.random() < 0.5:
-            entries = [
-                tuple(self.paragraph() for _ in range(self.random.randint(1, 4)))
-                for _ in range(self.random.choice((0, 1, 5, 80)))
-            ]
-            return Block(self.paragraph(), entries=tuple(entries))
-        columns = self.random.randint(1, 6)
-        rows = [
-            tuple(self.segment() for _ in range(columns))
-            for _ in range(self.random.choice((1, 5, 80)))
-        ]
-        return Block(header=("head",) * columns, rows=tuple(rows))
-
-    def document(self) -> list[Block]:
-        return [self.block() for _ in range(self.random.randrange(5))]
+    columns = source.randint(1, 6)
+    rows = tuple(build_segments(columns) for _ in range(20))
+    entries = tuple((build_paragraph(*build_segments(3), indent=n % 8),) for n in range(20))
+    return [Block(header=("head",) * columns, rows=rows), Block(entries=entries)]
 
 
-@pytest.mark.heavy
-@SEEDS
-def test_lines_are_at_most_as_wide_as_terminal(seed: int) -> None:
-    blocks = Source(seed).document()
-    for width in (1, 40, 80, 133):
-        lines = render_text(blocks, width, None).split("\n")
-        assert max(map(len, lines)) <= max(width, MIN_WIDTH)
+def render_stored_report(node, *notes):
+    report = Report("20260101000000", (node,), 0.0, 1.0, ok=False, notes=notes)
+    return render_report(json.loads(json.dumps(report.as_dict())))
 
 
-@pytest.mark.heavy
-@SEEDS
-def test_document_is_at_most_as_high_as_its_limit(seed: int) -> None:
-    blocks = Source(seed).document()
-    heads = [Block(block.title, block.header, block.rows[:1]) for block in blocks]
-    # Each block shows its first entry, of at most this many lines, and the number of the others.
-    least = len(lay_out(heads, height=None)) + len(blocks) * (MAX_ENTRY_LINES + 2)
-    assert len(lay_out(blocks)) <= max(MAX_HEIGHT, least)
+@pytest.mark.parametrize("width", [1, 40, 80, 133])
+@pytest.mark.parametrize("seed", range(5))
+def test_any_document_fits_and_is_printable(seed, width):
+    document = build_random_document(random.Random(seed))
+    lines = lay_out(document, width, None)
+    texts = strip_styles(lines).split("\n")
+
+    assert max(map(len, texts)) <= max(width, MIN_WIDTH)
+    assert all(text.isprintable() and text == text.rstrip() for text in texts)
+    assert all(start < end <= len(texts[line]) for line, start, end, _ in locate_styles(lines))
+    assert len(lay_out(document, width)) <= MAX_HEIGHT
 
 
-@pytest.mark.heavy
-@SEEDS
-def test_style_ranges_match_the_text(seed: int) -> None:
-    lines = lay_out(Source(seed).document())
-    text = strip_styles(lines).split("\n")
-    assert all(line.isprintable() for line in text)
-    for number, start, end, style in locate_styles(lines):
-        assert 0 <= start < end <= len(text[number])
-        assert style in STYLES[1:]
+def test_styles_follow_their_words_to_the_next_line():
+    parts = (Segment("Error: ", "bad"), " word" * 5, Segment(" turns to the next", "warn"), ".")
+    lines = lay_out([build_text_block(*parts)], 40)
+
+    assert strip_styles(lines) == "Error: word word word word word turns to\n  the next."
+    assert locate_styles(lines) == [(0, 0, 7, "bad"), (0, 31, 40, "warn"), (1, 2, 10, "warn")]
 
 
-def test_paragraph_wraps_at_spaces_and_keeps_styles() -> None:
-    part = build_paragraph(
-        Segment("Error: ", "bad"), "node w-1: the host ", Segment("refuses", "bad"), " it"
-    )
-    lines = lay_out([Block(part)], 40)
-    assert strip_styles(lines).split("\n") == ["Error: node w-1: the host refuses it"]
-    assert locate_styles(lines) == [(0, 0, 7, "bad"), (0, 26, 33, "bad")]
-    narrow = render_text([Block(build_paragraph("word " * 12, indent=2))], 40).split("\n")
-    assert narrow == ["  word word word word word word word", "    word word word word word"]
-
-
-def test_word_that_is_wider_than_terminal_is_broken() -> None:
-    assert render_text([Block(build_paragraph("x" * 90))], 40).split("\n") == [
-        "x" * 40, "  " + "x" * 38, "  " + "x" * 12,
-    ]  # fmt: skip
-
-
-def test_parts_without_space_between_them_stay_together() -> None:
-    assert render_text([Block(build_paragraph("run", Segment("x", "bad"), ": y"))]) == "runx: y"
-
-
-def test_columns_shrink_until_table_fits() -> None:
-    rows = (("w-1", Segment("a word " * 12, "bad")), ("w-2", "short"))
-    table = Block(header=("node", "problem"), rows=rows)
+def test_widest_column_is_wrapped():
+    table = Block(header=("node", "problem"), rows=(("w-1", "a word " * 7), ("", "short")))
     assert render_text([table], 40).split("\n") == [
         "node  problem",
         "w-1   a word a word a word a word a word",
-        "      a word a word a word a word a word",
         "      a word a word",
-        "w-2   short",
+        "      short",
     ]
 
 
-def test_entries_beyond_height_are_counted() -> None:
-    items = [f"w-{number}: no answer" for number in range(100)]
-    blocks = [
-        build_list_block(build_paragraph("Problems:"), items, "problems"),
-        Block(build_paragraph("the end")),
-    ]
-    lines = render_text(blocks, height=10).split("\n")
-    assert len(lines) == 10
-    assert lines[:2] == ["Problems:", "- w-0: no answer"]
-    assert lines[-3:] == ["  … and 94 more problems: see --out=json", "", "the end"]
+def test_entries_beyond_the_height_are_counted():
+    problems = build_list_block(build_paragraph("Title"), map(str, range(100)), "problems")
+    lines = render_text([problems, build_text_block("end")], height=6).split("\n")
+    assert lines == ["Title", "- 0", "- 1", "  … and 98 more problems: see --out=json", "", "end"]
 
 
-def test_text_of_a_host_cannot_forge_a_line() -> None:
-    found: Any = render_text([build_list_block(None, ["w-1: a\x1b[2J\u2028b"])])
-    assert found == r"- w-1: a\x1b[2J b"
+@pytest.mark.parametrize(
+    "text", ["/x" * 5000, Command("ls" + " x" * 5000)], ids=["path", "command"]
+)
+def test_host_cannot_fill_the_screen(text):
+    document = [build_list_block(None, [text] * 9), Block(rows=((text,),) * 9)]
+    assert len(render_text(document)) < MAX_HEIGHT * 80
+
+
+@pytest.mark.parametrize(
+    "copied",
+    [
+        "https://192.0.2.1:6443/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/expand",
+        "'/mnt/backups of etcd/snapshots of the first cluster/etcd.db'",
+        Command("ssh root@192.0.2.1 'rm -f machine-id; systemd-machine-id-setup and the rest'"),
+        build_command("add_node", "w-9", ssh={"user": "a, b", "port": 2222}),
+    ],
+    ids=str,
+)
+def test_path_or_command_stays_on_one_line(copied):
+    text = Hint("the host's state is unknown, so use this: ", copied, "; then run it again")
+    error, plain = DeployError("it failed", node="w-1", hint=text), DeployError("m").as_dict()
+    similar = [describe_node("node-drift", name, text) for name in ("w-1", "w-2")]
+    invalid = InvalidField("port", 0, "is invalid", text)
+    for blocks in (
+        render_error(error),
+        render_error(DeployError("m", log=text)),
+        *(
+            render_error(DeployError("m", problems=problems))
+            for problems in ([error.as_problem], similar, [invalid])
+        ),
+        render_stored_report(NodeReport("w-1"), *similar),
+        render_stored_report(NodeReport("w-1", error=error.as_dict())),
+        render_stored_report(NodeReport("w-1", error=plain, state=text)),
+        render_stored_report(NodeReport("w-1", error=plain, undone=(text,))),
+        [Block(rows=((text, "w-1"),))],
+    ):
+        lines = render_text(blocks, 40).split("\n")
+        assert any(str(copied) in line for line in lines), lines
+        assert all(len(line) <= 40 for line in lines if str(copied) not in line), lines

@@ -58,6 +58,13 @@ def test_plain_words_have_no_quotes() -> None:
     assert line == "salt-run metalk8s_expand.add_node worker-9 address=192.0.2.9 redeploy=True"
 
 
+@pytest.mark.parametrize("glob", ["*", "*-1", "w-*", "w-[1-3],cp-?"])
+def test_glob_is_quoted_only_for_the_shell(glob: str) -> None:
+    line = build_command("expand", glob).text
+    assert line.endswith(f" '{glob}'")
+    assert read(line) == ([glob], {})
+
+
 def parameters(function: str) -> set[str]:
     """Return the arguments of a function of the runner, and ``**`` if it takes others."""
     parameters = inspect.signature(getattr(RUNNER, function)).parameters.values()

@@ -33,7 +33,14 @@ from metalk8s_expand.platform.clock import Clock, Task, Wait, retry, run_task
 from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.kubernetes.objects import get_name
-from metalk8s_expand.platform.messages import Command, Hint, Problem, join_hints, to_problem
+from metalk8s_expand.platform.messages import (
+    RUNNER_PREFIX,
+    Command,
+    Hint,
+    Problem,
+    join_hints,
+    to_problem,
+)
 from metalk8s_expand.runs.output.progress import WaitNotice
 from metalk8s_expand.runs.steps import StepName
 
@@ -175,7 +182,7 @@ def _build_failure(
 def build_replacement_command(expansion: Expansion, **overrides: object) -> Command | None:
     """Return the command of the replacement that this expansion is part of, if any."""
     command = expansion.run.build_command(**overrides)
-    return command if command.function == "replace_node" else None
+    return command if command.text.startswith(f"{RUNNER_PREFIX}replace_node ") else None
 
 
 def _needs_second_test(expansion: Expansion, name: str) -> bool:
