@@ -252,7 +252,7 @@ class TestAlarm:
         assert (plan["retcode"], plan["unchanged"]) == (6, ["cp-1", "cp-2"])
         [problem] = plan["refusal"]["problems"]
         assert "NOSPACE" in problem
-        assert "exit code 6" in show(cluster, "plan")[:80]
+        assert "exit code 6" in show(cluster, "plan")
 
     def test_node_has_only_its_own_problems(self, cluster):
         cluster.stop("cp-1", ETCD)

@@ -20,7 +20,8 @@ from metalk8s_expand.operations.reboot.steps import REBOOT_STEPS
 from metalk8s_expand.operations.reboot.workflow import execute_reboots
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.formatting import format_count
-from metalk8s_expand.platform.console.messages import group_rows, render_error, render_warnings
+from metalk8s_expand.platform.console.messages import group_rows, render_warnings
+from metalk8s_expand.platform.console.previews import render_preview
 from metalk8s_expand.platform.console.text import Block, Row, Segment, build_text_block
 from metalk8s_expand.platform.errors import ExpandError, SettingsError, raise_if_error
 from metalk8s_expand.platform.kubernetes.objects import get_name
@@ -106,8 +107,6 @@ def _render_plan(
     plan: RebootPlan, error: ExpandError | None, command: Command | None
 ) -> list[Block]:
     blocks = [build_text_block(Segment(f"Reboot of {plan.request.selection}", "title"))]
-    if error:
-        return blocks + render_error(error)
     if plan.nodes:
         groups = group_rows(plan.nodes, lambda node: (node.name, _describe(node)))
         rows = tuple((label, *_describe(group[0])) for label, group in groups)
@@ -123,9 +122,7 @@ def _render_plan(
     if (limit := plan.request.options.max_parallel) > 1:
         summary += f", with up to {limit} workers at a time"
     blocks.append(build_text_block(Segment("Plan: ", "title"), summary))
-    if command and plan.nodes:
-        blocks.append(build_text_block(Segment("To apply it: ", "title"), command, joined=True))
-    return blocks
+    return render_preview("reboot_node", blocks, error, command if plan.nodes else None)
 
 
 def _describe(node: NodeRebootPlan) -> Row:

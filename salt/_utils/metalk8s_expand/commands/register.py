@@ -81,7 +81,7 @@ def register(
         )
         blocker = label_with_node("prepared-master-registered", name, message)
     if blocker:
-        raise build_rejection(build_command("plan", name), ConflictError, name, [blocker])
+        raise build_rejection(ConflictError, name, [blocker])
     is_proxy_stale = node_registration.may_have_stale_proxy(ctx.cluster, name, node_obj)
     changes = node_registration.register(kube, node, test=dry_run, is_proxy_stale=is_proxy_stale)
     result: Result = {"node": name, "changes": changes}

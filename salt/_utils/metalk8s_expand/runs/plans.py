@@ -19,13 +19,14 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.workloads.loss_rules import Loss, find_unapproved
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.messages import Hint, Problem, Text, to_problem
+from metalk8s_expand.platform.messages import Hint, Problem, to_problem
 
 # How many characters of a digest the terminal shows.
 SHORT_DIGEST_LENGTH = 12
 # Kinds of work in the ``pending_work`` of both plans.
 UPDATE_PROXIES = "update-api-proxy"
 RESTART_PROXIES = "restart-api-proxy"
+REJECTION_HINT = Hint("fix these problems and run the same command again")
 
 
 # A plan in its JSON form. Any release may have stored it.
@@ -177,26 +178,16 @@ def hash_request(settings: Settings, names: Collection[str], terms: object) -> s
 
 
 def build_rejection(
-    plan_command: Text,
     error_class: type[ExpandError],
-    node: str,
+    node: str | None,
     problems: Sequence[Problem],
     hint: Hint | None = None,
 ) -> ExpandError:
-    """Build the error for a command that cannot add or remove any node because of ``problems``.
-
-    ``plan_command`` is the command line that prints the plan. The default hint suggests it.
-    """
+    """Build the error of a refused plan, for both the run and its preview."""
     return error_class(
         "the plan is refused, so nothing was started",
         code="plan-rejected",
         node=node,
         problems=problems,
-        hint=hint or build_rejection_hint(plan_command),
+        hint=hint or REJECTION_HINT,
     )
-
-
-def build_rejection_hint(plan_command: Text | None) -> Hint:
-    """Pass None if the operator is looking at the plan."""
-    hint = "fix these problems and run the same command again"
-    return Hint(hint, "; see the plan: ", plan_command) if plan_command else Hint(hint)

@@ -18,7 +18,7 @@ from metalk8s_expand.operations.expansion.planning.plan import (
     WaveData,
 )
 from metalk8s_expand.operations.expansion.planning.preview import select_nodes
-from metalk8s_expand.operations.expansion.planning.render import render_refusal
+from metalk8s_expand.operations.expansion.planning.render import conclude_preview
 from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.expansion.steps import PREPARE_STEP
 from metalk8s_expand.operations.preflight.cluster_checks import check_cluster
@@ -170,13 +170,13 @@ def render_plan(preview: ExpansionPreview, apply_command: Command | None) -> lis
     """Render a dry run, or, without a command that applies it, the plan for the prompt."""
     if apply_command is None:
         return _render_hosts(preview)
-    blocks = render_refusal(preview, "prepare") + _render_hosts(preview)
-    blocks.append(build_text_block("Dry run: nothing was changed.", joined=True))
-    if preview.plan.waves and not preview.error:
-        blocks.append(
-            build_text_block(Segment("To apply it: ", "title"), apply_command, joined=True)
-        )
-    return blocks
+    blocks = [
+        *_render_hosts(preview),
+        build_text_block("Dry run: nothing was changed.", joined=True),
+    ]
+    return conclude_preview(
+        "prepare", blocks, preview, apply_command if preview.plan.waves else None
+    )
 
 
 def _render_hosts(preview: ExpansionPreview) -> list[Block]:

@@ -121,8 +121,7 @@ class RebootPlan(BasePlan):
         hint = None if self.refusals else Hint("to accept these losses: ", command)
         found = {problem.code for problem in problems}
         error = next((ERROR_CLASSES[k] for k in ERROR_CLASSES if k in found), errors.ConflictError)
-        nodes = str(request.selection)
-        return build_rejection(request.preview_command, error, nodes, problems, hint)
+        return build_rejection(error, request.selection.single, problems, hint)
 
     def serialize(self) -> SavedPlan:
         options, warnings = self.request.options, [*self.warnings, *self.unreachable]
@@ -296,6 +295,8 @@ def _plan_node(
     saltenv = next((each for each in saltenvs if sls and cluster.files.has_sls(sls, each)), None)
     if sls and not saltenv:
         missing = f"the master has no state {sls} in the saltenvs {' and '.join(saltenvs)}"
+        if sls.endswith(".sls"):
+            missing += f"; write sls={sls.removesuffix('.sls')}, without the file's suffix"
         plan.refusals.append(Problem("sls-not-found", missing))
     pods = [] if is_rebooted else drain_rules.select_pods_to_evict(kube.list_cached_pods(name))
     if is_rebooted:

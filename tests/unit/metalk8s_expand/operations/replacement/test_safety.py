@@ -47,7 +47,7 @@ class TestNothingChanges:
         cluster.machines[SPARE_ADDRESS].lacks_systemd = True
         command = scenario.set_up(cluster)
         error = refuse(cluster, command)
-        assert (error["retcode"], error["commands"]) == (3, [f"{command} dry_run=True"])
+        assert (error["retcode"], error["commands"]) == (3, [])
 
     @both_orders
     def test_new_host_is_unreachable(self, cluster, scenario):

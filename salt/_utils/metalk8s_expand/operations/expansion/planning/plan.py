@@ -630,7 +630,7 @@ class Plan(BasePlan):
             if len(names) > 1:
                 command = build_command("expand", ",".join(names), redeploy=True)
             hint = Hint("add the roles: ", command)
-        return build_rejection(self.preview_command, error_class, ", ".join(names), blockers, hint)
+        return build_rejection(error_class, ", ".join(names), blockers, hint)
 
     def build_preview_command(self, name: str) -> Command:
         return build_command("plan", name)

@@ -78,7 +78,6 @@ def check_consent(
         return None
     command = repeat(accept_loss=plan.consent.widen(refused), dry_run=options.is_reviewed)
     return build_rejection(
-        plan.preview_command,
         ConflictError,
         format_names(list(dict.fromkeys(loss.node for loss in refused))),
         describe_losses(refused),

@@ -35,9 +35,9 @@ from metalk8s_expand.platform.console.messages import (
     format_group_label,
     group_by_cause,
     group_rows,
-    render_error,
     render_warnings,
 )
+from metalk8s_expand.platform.console.previews import render_preview
 from metalk8s_expand.platform.console.text import (
     MAX_CELL_LENGTH,
     Block,
@@ -106,27 +106,26 @@ def render_plan(
     verbose: bool = False,
     is_dry_run: bool = False,
 ) -> list[Block]:
-    """An error that would stop the run comes first, because it may explain the nodes' problems."""
     plan = preview.plan
-    blocks = render_refusal(preview, "expand") + render_confirmation(preview, verbose)
+    blocks = render_confirmation(preview, verbose)
     notes = ["Dry run: nothing was changed."] if is_dry_run else []
     if plan.waves and not verbose:
         notes.append(VERBOSE_NOTE)
     if notes:
         blocks.append(build_text_block(" ".join(notes), joined=True))
-    if (plan.waves or plan.deferred_work) and command and not preview.error:
-        blocks.append(build_text_block(Segment("To apply it: ", "title"), command, joined=True))
+    has_work = plan.waves or plan.deferred_work
+    blocks = conclude_preview("expand", blocks, preview, command if has_work else None)
     return _keep_all_entries(blocks) if verbose else blocks
 
 
-def render_refusal(preview: ExpansionPreview, function: str) -> list[Block]:
-    """Render the error that would stop a run, without the problems that the preflight lists."""
+def conclude_preview(
+    function: str, blocks: Sequence[Block], preview: ExpansionPreview, command: Command | None
+) -> list[Block]:
+    """The error omits the problems that the preflight's section already lists."""
     error = preview.error
-    if not error:
-        return []
-    is_listed = preview.hosts.outcomes and error.code in ("hosts-unreachable", PreflightError.code)
-    title = f"{function} would fail (exit code {error.retcode})"
-    return render_error(error, title, lists_problems=not is_listed)
+    is_about_hosts = error and error.code in ("hosts-unreachable", PreflightError.code)
+    is_listed = is_about_hosts and preview.hosts.outcomes
+    return render_preview(function, blocks, error, command, lists_problems=not is_listed)
 
 
 def render_confirmation(
