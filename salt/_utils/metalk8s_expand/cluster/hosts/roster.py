@@ -1,8 +1,7 @@
-"""Build the salt-ssh roster from the nodes in the pillar and the annotations of all other Nodes.
+"""Build the salt-ssh roster from the declaration, and from the annotations of undeclared Nodes.
 
-A Node with unusable SSH settings is left out of the roster, and the remaining Nodes can still be
-reached. If it is targeted by its exact name, however, that is an error: given an empty roster,
-salt-ssh would connect to any host of that name with default credentials.
+A Node with unusable SSH settings is left out, unless it is targeted by its exact name. That is an
+error: given an empty roster, salt-ssh would connect to any host of that name.
 """
 
 from __future__ import annotations
@@ -17,10 +16,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import Any, TypedDict
+from typing import Any
 
 from metalk8s_expand.cluster.config import settings
-from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.config.settings import HOST_KEYS_ACCEPT_NEW, HOST_KEYS_KNOWN, Settings
 from metalk8s_expand.cluster.hosts import salt_targets
 from metalk8s_expand.cluster.nodes import roles, ssh_annotations
 from metalk8s_expand.cluster.nodes.spec import DEFAULT_KEY_DIRECTORY, NodeSpec, SshSpec
@@ -32,64 +31,32 @@ from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.remote.reset_host import THIN_DIRECTORY
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.platform.salt.pillar import read_declared_pillar
-from metalk8s_expand.platform.ssh.host_keys import (
-    DECLARED_ALIAS_PREFIX,
-    SYSTEM_KNOWN_HOSTS,
-    KnownHosts,
-    read_known_hosts,
-)
-from metalk8s_expand.platform.ssh.target import Target, unquote_option
+from metalk8s_expand.platform.ssh.host_keys import KnownHosts, read_known_hosts
+from metalk8s_expand.platform.ssh.target import Target
 
 log = logging.getLogger(__name__)
 
-KNOWN_HOSTS = "known_hosts"
-PRE_FLIGHT_SCRIPT = "ssh-preflight.sh"
+# OpenSSH reads this file unless we name another GlobalKnownHostsFile.
+SYSTEM_KNOWN_HOSTS = "/etc/ssh/ssh_known_hosts"
 # Salt's default for ``ssh_timeout``.
 CONNECT_TIMEOUT_S = 60
-# The value of OpenSSH's StrictHostKeyChecking for each host key policy in the pillar.
-STRICT_HOST_KEY_CHECKING = {
-    settings.HOST_KEYS_KNOWN: "yes",
-    settings.HOST_KEYS_ACCEPT_NEW: "accept-new",
-}
-
-
-class _OptionalEntryFields(TypedDict, total=False):
-    ssh_pre_flight: str
-    ssh_pre_flight_args: str
-    minion_opts: dict[str, Any]
-    thin_dir: str
-
-
-class RosterEntry(_OptionalEntryFields):
-    """The connection settings of one host, in salt-ssh's roster format."""
-
-    host: str
-    port: int
-    user: str
-    priv: str
-    passwd: str
-    sudo: bool
-    ssh_options: list[str]
 
 
 @dataclass(frozen=True)
 class RosterSettings:
-    """The settings that all salt-ssh roster entries share, such as where SSH keys are stored."""
+    """What all hosts share."""
 
-    # The directory of the master's private SSH keys.
     key_directory: str = DEFAULT_KEY_DIRECTORY
-    known_hosts: str = f"{DEFAULT_KEY_DIRECTORY}/{KNOWN_HOSTS}"
-    # The host key policy: whether to accept the key of a host that is not in ``known_hosts``.
-    host_keys: str = settings.HOST_KEYS_KNOWN
-    # The directory to which host keys from the pillar are written, for OpenSSH to read.
+    known_hosts: str = f"{DEFAULT_KEY_DIRECTORY}/known_hosts"
+    # The policy for a host that is not in ``known_hosts``.
+    host_keys: str = HOST_KEYS_KNOWN
+    # The directory in which OpenSSH finds declared and vouched keys.
     declared_keys: str = ""
-    # The file that receives host keys accepted on first contact. If empty, ``known_hosts`` does.
+    # The file that receives keys accepted on first contact, if that is not ``known_hosts``.
     accepted_keys: str = ""
-    # The path of the script that salt-ssh runs first on each host, or "" if there is none.
     pre_flight: str = ""
-    # The nodegroups in the master's configuration.
     nodegroups: Mapping[str, Any] = field(default_factory=dict)
-    # The master's ``ssh_options``. Salt only uses them for an entry that has none of its own.
+    # The master's ``ssh_options``, which Salt ignores for an entry that has its own.
     ssh_options: tuple[str, ...] = ()
 
     @cached_property
@@ -97,117 +64,30 @@ class RosterSettings:
         return read_known_hosts([self.known_hosts, self.accepted_keys or SYSTEM_KNOWN_HOSTS])
 
 
-def resolve_entries(
-    opts: Mapping[str, Any], tgt: str | Iterable[str], tgt_type: str = "glob"
-) -> dict[str, RosterEntry]:
-    targets = resolve_targets(opts, tgt, tgt_type)
-    return {name: _build_entry(opts, target) for name, target in targets.items()}
-
-
-def resolve_targets(
-    opts: Mapping[str, Any], tgt: str | Iterable[str], tgt_type: str = "glob"
-) -> dict[str, Target]:
-    """Return the hosts that a Salt target matches, using the master's pillar and kubeconfig."""
-    declared, problems = settings.parse_valid_nodes(read_declared_pillar(opts))
-    for problem in problems:
-        log.warning("%s", problem)
-    names = salt_targets.list_literal_names(tgt, tgt_type)
-    # Their paths have the form metalk8s_expand:nodes:NAME:KEY.
-    target_problems = [each for each in problems if set(each.path.split(":")[2:3]) & set(names)]
-    settings.raise_problems(
-        "the declaration of this node is invalid", target_problems, ", ".join(names)
-    )
-    shared = build_settings(opts, declared)
-    return match_targets(lambda: find_kubeconfig(opts).connect(), declared, tgt, tgt_type, shared)
-
-
-def match_targets(
-    connect: Callable[[], Kube],
-    declared: Settings,
-    tgt: str | Iterable[str],
-    tgt_type: str,
-    shared: RosterSettings,
-) -> dict[str, Target]:
-    """Return the hosts that a Salt target matches. ``connect`` is called only to read Nodes."""
-    literal_names = salt_targets.list_literal_names(tgt, tgt_type)
-    nodes = {get_name(obj): obj for obj in _fetch_nodes(connect, declared, literal_names)}
-    roles_by_node = {name: roles.parse_roles(get_labels(obj)) for name, obj in nodes.items()}
-    for name, node in declared.nodes.items():
-        roles_by_node[name] = node.roles
-
-    targets = {}
-    for name in salt_targets.match_target(tgt, tgt_type, roles_by_node, shared.nodegroups):
-        try:
-            ssh = _resolve_ssh(name, nodes, declared.nodes, shared.key_directory)
-        except SettingsError as error:
-            if name in literal_names:
-                raise
-            log.warning("left out of the roster: %s", error)
-        else:
-            targets[name] = _build_target(name, ssh, shared)
-    log.debug("roster: the target matches %s hosts", len(targets))
-    return targets
-
-
-def _fetch_nodes(
-    connect: Callable[[], Kube], declared: Settings, literal_names: Sequence[str]
-) -> list[NodeObject]:
-    """Make at most one request. ``literal_names`` is empty for a pattern."""
-    undeclared = [name for name in literal_names if name not in declared.nodes]
-    if literal_names and not undeclared:
-        return []
-    if len(undeclared) == 1:
-        node_obj = connect().node(undeclared[0])
-        return [] if node_obj is None else [node_obj]
-    return connect().nodes()
-
-
-def _resolve_ssh(
-    name: str,
-    nodes: Mapping[str, NodeObject],
-    declared: Mapping[str, NodeSpec],
-    key_directory: str,
-) -> SshSpec:
-    """Return a node's SSH settings from the pillar, or else from its Node's annotations."""
-    if name in declared:
-        return declared[name].ssh
-    if name not in nodes:
-        raise SettingsError(
-            "no Node of this name exists, and the declaration does not list it",
-            code="node-not-found",
-            node=name,
-            hint=Hint("list the known nodes on the master: ", build_command("status")),
-        )
-    annotations = nodes[name]["metadata"].get("annotations")
-    return ssh_annotations.parse_annotations(name, annotations, key_directory)
-
-
 def build_settings(opts: Mapping[str, Any], declared: Settings) -> RosterSettings:
-    known_hosts = opts.get("known_hosts_file") or f"{declared.key_directory}/{KNOWN_HOSTS}"
-    nodegroups = dict(opts.get("nodegroups") or {})
-    nodegroups.update(opts.get("ssh_list_nodegroups") or {})
+    configured = opts.get("known_hosts_file")
     accepted_keys = ""
-    if declared.host_keys == settings.HOST_KEYS_ACCEPT_NEW and not opts.get("known_hosts_file"):
+    if declared.host_keys == HOST_KEYS_ACCEPT_NEW and not configured:
         # MetalK8s mounts the key directory read-only into its Salt master.
-        accepted_keys = str(cache.ensure_configuration_directory(opts) / KNOWN_HOSTS)
+        accepted_keys = str(cache.ensure_configuration_directory(opts) / "known_hosts")
     return RosterSettings(
         key_directory=declared.key_directory,
-        known_hosts=str(known_hosts),
+        known_hosts=str(configured or f"{declared.key_directory}/known_hosts"),
         host_keys=declared.host_keys,
         declared_keys=str(cache.locate_directory(opts) / "host_keys"),
         accepted_keys=accepted_keys,
         pre_flight=locate_pre_flight_script(opts),
-        nodegroups=nodegroups,
+        nodegroups={**(opts.get("nodegroups") or {}), **(opts.get("ssh_list_nodegroups") or {})},
         ssh_options=read_ssh_options(opts),
     )
 
 
 def read_ssh_options(opts: Mapping[str, Any]) -> tuple[str, ...]:
-    """Return the master's ``ssh_options``, without the quotes that salt-ssh would remove."""
+    """Parse the master's ``ssh_options`` as salt-ssh does: each must be one shell word."""
     options = opts.get("ssh_options") or []
     if isinstance(options, list) and all(isinstance(option, str) for option in options):
         with suppress(ValueError):
-            return tuple(map(unquote_option, options))
+            return tuple(word for [word] in map(shlex.split, options))
     raise SettingsError(
         "ssh_options in the master's configuration is not a list of options that salt-ssh can"
         " pass on, so nothing was changed",
@@ -220,12 +100,79 @@ def read_ssh_options(opts: Mapping[str, Any]) -> tuple[str, ...]:
 
 
 def locate_pre_flight_script(opts: Mapping[str, Any]) -> str:
-    """Return the path of MetalK8s's script that installs Python for salt-ssh, or "" if absent.
-
-    MetalK8s 134 and newer put it next to the Salt master's configuration file.
-    """
-    script = Path(opts.get("conf_file") or "/etc/salt/master").parent / PRE_FLIGHT_SCRIPT
+    """Return the script with which MetalK8s 134 and newer install Python for salt-ssh, or ""."""
+    script = Path(opts.get("conf_file") or "/etc/salt/master").parent / "ssh-preflight.sh"
     return str(script) if script.is_file() else ""
+
+
+def resolve_entries(
+    opts: Mapping[str, Any], tgt: str | Iterable[str], tgt_type: str = "glob"
+) -> dict[str, dict[str, Any]]:
+    targets = resolve_targets(opts, tgt, tgt_type)
+    return {name: _build_entry(opts, target) for name, target in targets.items()}
+
+
+def resolve_targets(
+    opts: Mapping[str, Any], tgt: str | Iterable[str], tgt_type: str = "glob"
+) -> dict[str, Target]:
+    declared, problems = settings.parse_valid_nodes(read_declared_pillar(opts))
+    for problem in problems:
+        log.warning("%s", problem)
+    names = salt_targets.list_literal_names(tgt, tgt_type)
+    # Their paths have the form metalk8s_expand:nodes:NAME:KEY.
+    own = [each for each in problems if set(each.path.split(":")[2:3]) & set(names)]
+    settings.raise_problems("the declaration of this node is invalid", own, ", ".join(names))
+    shared = build_settings(opts, declared)
+    return match_targets(lambda: find_kubeconfig(opts).connect(), declared, tgt, tgt_type, shared)
+
+
+def match_targets(
+    connect: Callable[[], Kube],
+    declared: Settings,
+    tgt: str | Iterable[str],
+    tgt_type: str,
+    shared: RosterSettings,
+) -> dict[str, Target]:
+    """Return the hosts that a Salt target matches. Declared names work without the API."""
+    names = salt_targets.list_literal_names(tgt, tgt_type)
+    nodes = {get_name(node): node for node in _fetch_nodes(connect, declared, names)}
+    roles_by_node = {name: roles.parse_roles(get_labels(node)) for name, node in nodes.items()}
+    roles_by_node.update({name: node.roles for name, node in declared.nodes.items()})
+    targets = {}
+    for name in salt_targets.match_target(tgt, tgt_type, roles_by_node, shared.nodegroups):
+        try:
+            spec = declared.nodes.get(name)
+            ssh = spec.ssh if spec else _parse_annotations(name, nodes.get(name), shared)
+        except SettingsError as error:
+            if name in names:
+                raise
+            log.warning("left out of the roster: %s", error)
+        else:
+            targets[name] = _build_target(name, ssh, shared)
+    log.debug("roster: the target matches %s hosts", len(targets))
+    return targets
+
+
+def _fetch_nodes(
+    connect: Callable[[], Kube], declared: Settings, names: Sequence[str]
+) -> list[NodeObject]:
+    """Make at most one request. ``names`` is empty for a pattern."""
+    undeclared = [name for name in names if name not in declared.nodes]
+    if not names or len(undeclared) > 1:
+        return connect().nodes()
+    return [node for name in undeclared if (node := connect().node(name)) is not None]
+
+
+def _parse_annotations(name: str, node: NodeObject | None, shared: RosterSettings) -> SshSpec:
+    if node is None:
+        raise SettingsError(
+            "no Node of this name exists, and the declaration does not list it",
+            code="node-not-found",
+            node=name,
+            hint=Hint("list the known nodes on the master: ", build_command("status")),
+        )
+    annotations = node["metadata"].get("annotations")
+    return ssh_annotations.parse_annotations(name, annotations, shared.key_directory)
 
 
 def build_ssh_targets(nodes: Iterable[NodeSpec], shared: RosterSettings) -> list[Target]:
@@ -241,7 +188,7 @@ def _build_target(name: str, ssh: SshSpec, shared: RosterSettings) -> Target:
     )
 
 
-def _build_entry(opts: Mapping[str, Any], target: Target) -> RosterEntry:
+def _build_entry(opts: Mapping[str, Any], target: Target) -> dict[str, Any]:
     """Return a roster entry with which salt-ssh passes our options to OpenSSH, and no others.
 
     For an entry with a key or a password, Salt puts its own options first, and those disable the
@@ -249,7 +196,7 @@ def _build_entry(opts: Mapping[str, Any], target: Target) -> RosterEntry:
     https://github.com/saltstack/salt/blob/00464f8d043d/salt/client/ssh/shell.py
     """
     arguments = target.build_options(connect_timeout=CONNECT_TIMEOUT_S)
-    entry: RosterEntry = {
+    entry: dict[str, Any] = {
         "host": target.host,
         "port": target.port,
         "user": target.user,
@@ -272,81 +219,63 @@ def _build_entry(opts: Mapping[str, Any], target: Target) -> RosterEntry:
 def store_entry(opts: Mapping[str, Any], declared: Settings, node: NodeSpec, target: str) -> None:
     """Add a host to the roster ``metalk8s_expand_preparing``, under the ID ``target``."""
     entry = _build_entry(opts, _build_target(node.name, node.ssh, build_settings(opts, declared)))
-    entry["thin_dir"] = THIN_DIRECTORY
-    path = _locate_entry(opts, target)
-    cache.store_file(str(path.parent), path.name, json.dumps(entry))
+    content = json.dumps({**entry, "thin_dir": THIN_DIRECTORY})
+    cache.store_file(str(cache.locate_directory(opts) / "roster"), f"{target}.json", content)
 
 
 def delete_entry(opts: Mapping[str, Any], name: str) -> None:
-    _locate_entry(opts, name).unlink(missing_ok=True)
-
-
-def _locate_entry(opts: Mapping[str, Any], name: str) -> Path:
-    return cache.locate_directory(opts) / "roster" / f"{name}.json"
+    (cache.locate_directory(opts) / "roster" / f"{name}.json").unlink(missing_ok=True)
 
 
 def _build_host_key_options(name: str, ssh: SshSpec, shared: RosterSettings) -> list[str]:
-    """Return the OpenSSH options that verify the host's key.
-
-    If the pillar gives the key (``ssh.host_key``), it is written to a file in the master's cache,
-    and no other key counts.
-    """
-    if not ssh.host_key:
-        strict = f"StrictHostKeyChecking={STRICT_HOST_KEY_CHECKING[shared.host_keys]}"
-        if vouched := find_vouched_key(name, ssh, shared):
-            return [
-                strict,
-                f"UserKnownHostsFile={shared.known_hosts}",
-                f"GlobalKnownHostsFile={vouched}",
-            ]
-        if not shared.accepted_keys:
-            return [strict, f"UserKnownHostsFile={shared.known_hosts}"]
+    """Trust only the declared key if there is one, else known_hosts, else a vouched key."""
+    if ssh.host_key:
+        # No other known_hosts file has this alias.
+        alias = f"metalk8s-expand.{name}"
+        line = f"{alias} {ssh.host_key}\n"
+        pinned = cache.store_file(shared.declared_keys, _name_key_file(name, ssh), line)
         return [
-            strict,
-            f"UserKnownHostsFile={shared.accepted_keys}",
-            f"GlobalKnownHostsFile={shared.known_hosts}",
+            "StrictHostKeyChecking=yes",
+            "UserKnownHostsFile=/dev/null",
+            f"GlobalKnownHostsFile={pinned}",
+            f"HostKeyAlias={alias}",
         ]
-    alias = DECLARED_ALIAS_PREFIX + name
-    file_name = _locate_host_key(name, ssh, shared).name
-    key_file = cache.store_file(shared.declared_keys, file_name, f"{alias} {ssh.host_key}\n")
-    return [
-        "StrictHostKeyChecking=yes",
-        "UserKnownHostsFile=/dev/null",
-        f"GlobalKnownHostsFile={key_file}",
-        f"HostKeyAlias={alias}",
+    strict = "accept-new" if shared.host_keys == HOST_KEYS_ACCEPT_NEW else "yes"
+    # OpenSSH writes a new key to the user's file.
+    options = [
+        f"StrictHostKeyChecking={strict}",
+        f"UserKnownHostsFile={shared.accepted_keys or shared.known_hosts}",
     ]
+    other = shared.known_hosts if shared.accepted_keys else find_vouched_key(name, ssh, shared)
+    return [*options, f"GlobalKnownHostsFile={other}"] if other else options
 
 
 def recall_host_key(name: str, ssh: SshSpec, shared: RosterSettings) -> str | None:
-    """Return the host key that was last pinned for this node at this SSH address, if any."""
+    """Return the key that was last declared for this node at this SSH address, if any."""
+    path = Path(shared.declared_keys, _name_key_file(name, ssh))
     try:
-        return scalars.host_key(_locate_host_key(name, ssh, shared).read_text(encoding="utf-8"))
+        return scalars.host_key(path.read_text(encoding="utf-8"))
     except (OSError, UnicodeError, scalars.InvalidValueError):
         return None
 
 
 def save_vouched_key(node: NodeSpec, key: str, shared: RosterSettings) -> None:
     """Keep a key that a minion vouched for. A resumed removal needs it without the minion."""
-    path = _locate_vouched_key(node.name, node.ssh, shared)
+    file_name = f"{_name_key_file(node.name, node.ssh)}.vouched"
     # The file only serves this host, whatever ssh_config calls it.
-    cache.store_file(shared.declared_keys, path.name, f"* {key}\n")
+    cache.store_file(shared.declared_keys, file_name, f"* {key}\n")
 
 
 def find_vouched_key(name: str, ssh: SshSpec, shared: RosterSettings) -> Path | None:
     """Return the file with a host's vouched key, unless known_hosts decides about that host."""
-    path = _locate_vouched_key(name, ssh, shared)
-    if shared.host_keys != settings.HOST_KEYS_KNOWN or not os.path.isfile(path):
+    path = Path(shared.declared_keys, f"{_name_key_file(name, ssh)}.vouched")
+    if shared.host_keys != HOST_KEYS_KNOWN or not os.path.isfile(path):
         return None
     key = path.read_text(errors="replace").removeprefix("* ").strip()
-    is_revoked = key in shared.known_keys.revoked
-    return None if is_revoked or shared.known_keys.find_keys(ssh.host, ssh.port) else path
+    known = shared.known_keys
+    return None if key in known.revoked or known.find_keys(ssh.host, ssh.port) else path
 
 
-def _locate_vouched_key(name: str, ssh: SshSpec, shared: RosterSettings) -> Path:
-    return Path(f"{_locate_host_key(name, ssh, shared)}.vouched")
-
-
-def _locate_host_key(name: str, ssh: SshSpec, shared: RosterSettings) -> Path:
+def _name_key_file(name: str, ssh: SshSpec) -> str:
     # During a replacement, one name has two hosts. Their addresses are not safe in a file name.
-    endpoint = hashlib.sha256(f"{ssh.host} {ssh.port}".encode()).hexdigest()[:16]
-    return Path(shared.declared_keys) / f"{name}.{endpoint}"
+    return f"{name}.{hashlib.sha256(f'{ssh.host} {ssh.port}'.encode()).hexdigest()[:16]}"
