@@ -185,5 +185,8 @@ def _ssh() -> str:
         (f"`{cause}`", re.sub(r"\{(\w+)\}", lambda name: name[1].upper(), str(hint)))
         for cause, hint in HINTS.items()
     ]
-    text = "In the JSON output, the `cause` of an SSH error is one of these."
+    text = (
+        "In the JSON output, the `cause` of an SSH error is one of these. The message quotes"
+        " OpenSSH, and the hint may be more specific."
+    )
     return f"## SSH failures\n\n{text}\n\n{format_table(('Cause', 'Fix'), rows)}"

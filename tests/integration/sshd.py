@@ -47,6 +47,7 @@ class Account:
 NOPASSWD = "{name} ALL=(ALL) NOPASSWD: ALL"
 ACCOUNTS = (
     Account("mk-good"),
+    Account("mk-notice", config=("Banner {base}/client.pub",)),
     Account("mk-bash", shell="/bin/bash", bashrc="echo only on stderr >&2"),
     Account("mk-nologin", shell="/usr/sbin/nologin"),
     Account("mk-exit", shell="{base}/exit-255"),

@@ -9,7 +9,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
 
 import mock
 import pytest
@@ -18,7 +17,7 @@ from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.nodes.spec import SshSpec
 from metalk8s_expand.operations.preflight.ssh import check_ssh
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.ssh import client, process
+from metalk8s_expand.platform.ssh import login
 from metalk8s_expand.platform.ssh.client import SshClient
 from metalk8s_expand.platform.ssh.failures import HINTS
 from metalk8s_expand.platform.ssh.target import Target
@@ -63,6 +62,11 @@ def test_shell_output_on_stderr_is_ignored(server: Server, user: str) -> None:
     assert isinstance(check_ssh(SshClient(), [server.target(user)], TIMEOUT)["w-1"], dict)
 
 
+def test_legal_notice_is_not_part_of_the_output(server: Server) -> None:
+    command = ["/bin/sh", "-c", "echo own >&2"]
+    assert SshClient().run(server.target("mk-notice"), command, TIMEOUT).stderr == "own\n"
+
+
 def test_host_with_sudo_passes(server: Server) -> None:
     assert isinstance(
         check_ssh(SshClient(), [server.target("mk-sudo", sudo=True)], TIMEOUT)["w-1"], dict
@@ -83,7 +87,7 @@ def test_host_with_ipv6_address_passes(server: Server, host: str) -> None:
     [
         ("mk-nologin", False, "shell-runs-no-command", "not available"),
         ("mk-sftp", False, "shell-runs-no-command", "did not run the command"),
-        ("mk-exit", False, "shell-runs-no-command", "accepts the login"),
+        ("mk-exit", False, "shell-runs-no-command", "accepted the login"),
         ("mk-noise", False, "shell-noise", "Welcome to the machine"),
         ("mk-flood", False, "output-flood", "endless output"),
         ("mk-no-python", False, "no-python", "no Python is installed"),
@@ -105,8 +109,8 @@ def test_host_with_ipv6_address_passes(server: Server, host: str) -> None:
         ("mk-sudo-old-python", True, "python-too-old", "3.6.8"),
         ("mk-sudo-broken-python", True, "no-python", "shared libraries"),
         ("mk-denied", False, "key-refused-or-user-unknown", "Permission denied"),
-        ("mk-nobody-of-that-name", False, "key-refused-or-user-unknown", "the user does not exist"),
-        ("mk-cut", False, "connection-lost", "a login works now"),
+        ("mk-nobody-of-that-name", False, "key-refused-or-user-unknown", "Permission denied"),
+        ("mk-cut", False, "connection-lost", "accepted the login"),
     ],
 )
 def test_unusable_login_is_reported(
@@ -136,17 +140,6 @@ def test_hanging_login_is_reported_after_timeout(server: Server, user: str, caus
     assert refused(server.target(user), timeout=5.0).cause == cause
 
 
-def test_refused_key_is_reported_with_fingerprint(server: Server, tmp_path: Path) -> None:
-    unknown_key = keygen(tmp_path / "stranger")
-    error = refused(server.target(key_path=str(unknown_key)))
-    assert error.cause == "key-refused-or-user-unknown"
-    fingerprint = subprocess.run(
-        ["ssh-keygen", "-lf", unknown_key], capture_output=True, text=True, check=True
-    ).stdout.split()[1]
-    assert fingerprint in error.message
-    assert "Permission denied" in error.message
-
-
 def test_unusable_key_file_is_reported(server: Server, tmp_path: Path) -> None:
     def cause(path: Path) -> str | None:
         return refused(server.target(key_path=str(path))).cause
@@ -157,13 +150,6 @@ def test_unusable_key_file_is_reported(server: Server, tmp_path: Path) -> None:
     open_to_all.chmod(0o644)
     assert cause(open_to_all) == "key-file-mode"
     assert cause(keygen(tmp_path / "locked", passphrase="secret")) == "key-file-passphrase"
-    pem = tmp_path / "pem"
-    subprocess.run(
-        ["ssh-keygen", "-q", "-t", "ecdsa", "-m", "PEM", "-N", "secret", "-f", pem],
-        check=True,
-        timeout=60,
-    )
-    assert cause(pem) == "key-file-passphrase"
     public = tmp_path / "public"
     public.write_bytes(Path(f"{server.key}.pub").read_bytes())
     public.chmod(0o600)
@@ -192,7 +178,6 @@ def known_by(server: Server, path: Path, *lines: str) -> Target:
 def test_unknown_host_key_is_reported_with_fingerprint(server: Server, tmp_path: Path) -> None:
     error = refused(server.target(options=trusting(tmp_path / "none")))
     assert error.cause == "host-key-unknown"
-    assert f"{tmp_path}/none (missing)" in error.message
     fingerprint = subprocess.run(
         ["ssh-keygen", "-lf", server.host_key], capture_output=True, text=True, check=True
     ).stdout.split()[1]
@@ -201,12 +186,10 @@ def test_unknown_host_key_is_reported_with_fingerprint(server: Server, tmp_path:
 
 
 def test_changed_host_key_is_reported(server: Server, tmp_path: Path) -> None:
-    old = keygen(tmp_path / "old")
-    error = refused(known_by(server, tmp_path / "kh", server.known(old)))
+    old, other_type = keygen(tmp_path / "old"), keygen(tmp_path / "other", "ecdsa")
+    error = refused(known_by(server, tmp_path / "kh", server.known(old), server.known(other_type)))
     assert error.cause == "host-key-changed"
-    assert "has CHANGED: expected SHA256:" in error.message
-    assert "@@@" not in error.message, "OpenSSH's banner says less"
-    assert error.message.count("SHA256:") >= 2
+    assert f"{tmp_path}/kh:" in error.message
 
 
 def test_host_key_of_other_type_is_unknown(server: Server, tmp_path: Path) -> None:
@@ -245,7 +228,6 @@ def test_hashed_names_and_aliases_of_known_hosts_match(server: Server, tmp_path:
     declared.write_text(server.known(keygen(tmp_path / "other"), alias))
     error = refused(server.target(options=options))
     assert error.cause == "host-key-changed"
-    assert "metalk8s_expand:nodes:w-1:ssh:host_key is not the key of this host" in error.message
 
 
 def test_accept_new_stores_host_key_on_first_contact(server: Server, tmp_path: Path) -> None:
@@ -284,9 +266,7 @@ def test_host_behind_jump_host_passes(server: Server) -> None:
     broken_options = (*trusting(server.known_hosts), "ProxyCommand=/bin/false hunter2")
     error = refused(server.target(options=broken_options))
     assert error.cause == "ssh-failed"
-    assert "ProxyCommand /bin/false" in error.message
     assert "hunter2" not in str(error.as_dict())
-    assert "remove it from the master's ssh configuration" in str(error.hint)
 
 
 def test_missing_openssh_is_reported(
@@ -311,12 +291,8 @@ def test_missing_route_and_name_service_are_reported(tmp_path: Path) -> None:
     setup = [f"mount --bind {tmp_path}/{name} /etc/{name}" for name in ("resolv.conf", "hosts")]
     code = """
 import json, socket
-from metalk8s_expand.platform.ssh import client
-from metalk8s_expand.platform.ssh.client import SshClient
-from metalk8s_expand.platform.ssh.client import Target
+from metalk8s_expand.platform.ssh.client import SshClient, Target
 from metalk8s_expand.operations.preflight.ssh import check_ssh
-# The diagnosis starts `ssh -G`, which must not time out on a busy machine.
-client.DIAGNOSIS_TIMEOUT_S = 60
 name_server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 name_server.bind(("127.0.0.1", 53))
 hosts = [Target("v4", "192.0.2.1"), Target("v6", "2001:db8::1"), Target("name", "host.example")]
@@ -331,7 +307,6 @@ print(json.dumps({name: error.as_dict() for name, error in found.items()}))
         "known": "no-route",
     }
     assert errors["known"]["hint"].endswith(": ip route get 192.0.2.1")
-    assert "timed out after" in errors["name"]["message"]
 
 
 Serve = Callable[[socket.socket], None]
@@ -382,13 +357,13 @@ def test_closed_connection_is_reported(server: Server, listener: Callable[[Serve
 
 
 @pytest.fixture
-def patient_diagnosis() -> Iterator[None]:
-    """Give `ssh -G` in the diagnosis the time that it needs on a busy machine."""
-    with mock.patch.object(client, "DIAGNOSIS_TIMEOUT_S", HANG_S):
+def patient() -> Iterator[None]:
+    """Give ssh the time to report its own timeout on a busy machine."""
+    with mock.patch.object(login, "GRACE_S", HANG_S):
         yield
 
 
-@pytest.mark.usefixtures("patient_diagnosis")
+@pytest.mark.usefixtures("patient")
 def test_unresponsive_server_is_reported_after_timeout(
     server: Server, listener: Callable[[Serve], int]
 ) -> None:
@@ -397,10 +372,10 @@ def test_unresponsive_server_is_reported_after_timeout(
         refused(server.target(port=listener(lambda connection: None)), timeout=3.0).cause
         == "banner-time-out"
     )
-    assert 2.5 < time.monotonic() - started < GENEROUS_S
+    assert 1.5 < time.monotonic() - started < GENEROUS_S
 
 
-@pytest.mark.usefixtures("patient_diagnosis")
+@pytest.mark.usefixtures("patient")
 def test_dropped_connection_is_reported_after_timeout(server: Server) -> None:
     """The queue of connections is full: the kernel drops new ones, as a firewall does."""
     with socket.socket() as full:
@@ -439,66 +414,23 @@ def relayed(port: int, delay: float) -> Serve:
 
 @pytest.mark.full
 def test_host_with_late_banner_passes(server: Server, listener: Callable[[Serve], int]) -> None:
-    with mock.patch.object(client, "RETRY_WINDOW_S", 1.0):
-        options = (*trusting(server.known_hosts), f"HostKeyAlias=[127.0.0.1]:{server.port}")
-        target = server.target(port=listener(relayed(server.port, 1.5)), options=options)
-        assert isinstance(check_ssh(SshClient(), [target], TIMEOUT)["w-1"], dict)
-
-
-@pytest.mark.full
-def test_unresponsive_hosts_do_not_delay_other_hosts(
-    server: Server, listener: Callable[[Serve], int]
-) -> None:
-    """Check four hosts at a time, with the unresponsive and hanging ones first in line."""
-    with mock.patch.object(client, "RETRY_WINDOW_S", 1.0):
-        port = listener(lambda connection: None)
-        unresponsive = [server.target(name=f"silent-{number}", port=port) for number in range(12)]
-        stuck = [server.target("mk-stuck", name=f"stuck-{number}") for number in range(3)]
-        good = [server.target(name=f"good-{number}") for number in range(10)]
-        run_program = process.run_program
-        unresponsive_exit_codes = []
-
-        def record(arguments: list[str], *more: Any) -> process.ProcessResult:
-            result = run_program(arguments, *more)
-            if f"Port={port}" in " ".join(arguments) and "-G" not in arguments:
-                unresponsive_exit_codes.append(result.returncode)
-            return result
-
-        with mock.patch.object(process, "run_program", record):
-            results = check_ssh(SshClient(), [*unresponsive, *stuck, *good], 10.0, max_parallel=4)
-        assert list(results) == [target.name for target in (*unresponsive, *stuck, *good)]
-        assert {results[target.name].cause for target in unresponsive} == {"banner-time-out"}
-        assert {results[target.name].cause for target in stuck} == {"login-time-out"}
-        assert all(isinstance(results[target.name], dict) for target in good)
-        # Each ssh timed out on its own. One that held its slot until the deadline would have None.
-        assert unresponsive_exit_codes == [255] * len(unresponsive)
-
-
-def test_host_that_blocks_the_master_after_a_failed_login(
-    server: Server, listener: Callable[[Serve], int]
-) -> None:
-    """fail2ban and PerSourcePenalties do this. The cause is the rejected key, not the block."""
-    handlers = iter([relayed(server.port, 0.0)])
-
-    def serve(connection: socket.socket) -> None:
-        next(handlers, socket.socket.close)(connection)
-
-    port = listener(serve)
     options = (*trusting(server.known_hosts), f"HostKeyAlias=[127.0.0.1]:{server.port}")
-    with mock.patch.object(client, "RETRY_WINDOW_S", GENEROUS_S):
-        error = refused(server.target("mk-nobody-of-that-name", port=port, options=options))
-    assert error.cause == "key-refused-or-user-unknown"
+    target = server.target(port=listener(relayed(server.port, 3.0)), options=options)
+    assert isinstance(check_ssh(SshClient(), [target], TIMEOUT)["w-1"], dict)
 
 
-def test_unknown_host_key_is_diagnosed_and_fetched_with_few_connections(
-    server: Server, listener: Callable[[Serve], int], tmp_path: Path
+@pytest.mark.parametrize(
+    ("is_known", "cause"), [(True, "key-refused-or-user-unknown"), (False, "host-key-unknown")]
+)
+def test_diagnosis_and_scan_take_few_connections(
+    server: Server, listener: Callable[[Serve], int], is_known: bool, cause: str
 ) -> None:
-    """PerSourcePenalties blocks a client after about 15 connections without a login."""
+    """fail2ban and PerSourcePenalties block a client after a few connections without a login."""
     serve = mock.Mock(wraps=relayed(server.port, 0.0))
-    target = server.target(port=listener(serve), options=trusting(tmp_path / "none"))
+    alias = f"[127.0.0.1]:{server.port}" if is_known else "unknown"
+    options = (*trusting(server.known_hosts), f"HostKeyAlias={alias}")
+    target = server.target("mk-nobody-of-that-name", port=listener(serve), options=options)
 
-    with mock.patch.object(client, "RETRY_WINDOW_S", GENEROUS_S):
-        assert refused(target).cause == "host-key-unknown"
+    assert (refused(target).cause, serve.call_count) == (cause, 1)
     assert SshClient().scan_keys(target, TIMEOUT).keys
-
-    assert serve.call_count <= 8
+    assert serve.call_count <= 4

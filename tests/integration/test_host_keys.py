@@ -91,7 +91,7 @@ def test_key_of_the_jump_host_is_not_taken_for_that_of_a_dead_host(jump: JumpHos
     result = fetch(free_port())
 
     assert (result["hosts"], result["retcode"]) == ({}, 4)
-    assert result["unreachable"]["w-1"]["problems"]
+    assert "open failed" in result["unreachable"]["w-1"]["message"]
 
 
 def test_unknown_jump_host_is_not_trusted(jump: JumpHost, tmp_path: Path) -> None:

@@ -172,13 +172,6 @@ def test_wrong_user(site: Site) -> None:
 
 
 @pytest.mark.full
-def test_root_login_is_disabled(site: Site) -> None:
-    site.host.configure("PermitRootLogin no")
-    site.ssh["user"] = "root"
-    assert site.host.run(extract_command(site.fail(KEY_REFUSED), "sshd")) == "permitrootlogin no\n"
-
-
-@pytest.mark.full
 def test_cloud_image_names_its_user(site: Site) -> None:
     site.host.configure(
         "Match User root", f"""ForceCommand echo 'Please login as the user "{USER}"'"""
@@ -204,7 +197,6 @@ def test_server_that_requires_a_password(site: Site, policy: str) -> None:
     [
         ("chage --expiredate 1", KEY_REFUSED, "chage"),
         ("chage --lastday 0", "shell-runs-no-command", "passwd"),
-        ("usermod --shell /usr/sbin/nologin", "shell-runs-no-command", "usermod"),
     ],
 )
 def test_unusable_account(site: Site, damage: str, cause: str, program: str) -> None:
@@ -325,22 +317,23 @@ class TestJumpHostFailures:
     @pytest.mark.parametrize(
         ("option", "words"),
         [
-            ("User nobody-here", "set User and IdentityFile"),
-            ("UserKnownHostsFile /dev/null", "the jump host's own host key"),
-            ("Port 1", "HostName and Port"),
+            ("User nobody-here", "Permission denied"),
+            ("UserKnownHostsFile /dev/null", "Host key verification failed"),
+            ("Port 1", "Connection refused"),
         ],
     )
     def test_wrong_configuration(
         self, direct: Site, jump: SshHost, option: str, words: str
     ) -> None:
         direct.route_through(jump, option)
-        assert words in direct.fail("ssh-failed")
+        error = direct.call("check_ssh")["unreachable"]["w-1"]
+        assert (error["cause"], words in error["message"]) == ("ssh-failed", True), error
         direct.route_through(jump)
         direct.assert_works()
 
     def test_forwarding_is_disabled(self, direct: Site, jump: SshHost) -> None:
         jump.configure("AllowTcpForwarding no")
-        assert "AllowTcpForwarding" in direct.fail("ssh-failed")
+        assert "forwards TCP" in direct.fail("ssh-failed")
         jump.configure("AllowTcpForwarding yes")
         direct.assert_works()
 

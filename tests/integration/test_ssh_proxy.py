@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import mock
 import pytest
 
 from metalk8s_expand.operations.preflight.ssh import check_ssh
@@ -201,14 +200,11 @@ class TestSshdReached:
 @pytest.mark.full
 @pytest.mark.parametrize("jump", ["ProxyCommand"], indirect=True)
 class TestUnreliableProxy:
-    def test_slow_proxy_does_not_hide_sshd(self, jump: JumpHost) -> None:
+    def test_slow_proxy_does_not_hide_sshd(
+        self, jump: JumpHost, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         jump.option = "ProxyCommand=sh -c 'sleep 3; exec ssh -W %h:%p jump'"
+        monkeypatch.setattr(client, "MAX_BANNER_TIMEOUT_S", 1.0)
         assert isinstance(check_ssh(SshClient(), [jump.target()], GENEROUS_S)["w-1"], dict)
         assert fail_login(jump.target(user="mk-denied")).cause == "key-refused-or-user-unknown"
         assert fail_login(jump.target(user="mk-stuck"), 10.0).cause == "login-time-out"
-
-    def test_host_that_blocks_the_second_login(self, jump: JumpHost, tmp_path: Path) -> None:
-        jump.option = f"ProxyCommand=sh -c 'mkdir {tmp_path}/used && exec ssh -W %h:%p jump'"
-        with mock.patch.object(client, "RETRY_WINDOW_S", GENEROUS_S):
-            error = fail_login(jump.target(user="mk-denied"))
-        assert error.cause == "key-refused-or-user-unknown"

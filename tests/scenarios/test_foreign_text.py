@@ -19,6 +19,7 @@ from metalk8s_expand.platform.remote import host_facts, read_logs
 from metalk8s_expand.platform.remote.redact_logs import REDACTED
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.platform.ssh.client import Scan, ScriptResult
+from metalk8s_expand.platform.ssh.failures import SSHFailure
 from metalk8s_expand.platform.ssh.process import ProcessResult
 from metalk8s_expand.runs.reports import storage
 from tests.fakes.pods import pod
@@ -66,7 +67,9 @@ def plant_in_ssh_output(cluster, text):
     process = ProcessResult(1, text, text, 0.0)
     cluster.ssh.run = lambda *arguments, **keywords: process
     cluster.ssh.run_script = lambda target, script, *_: ScriptResult(target.name, script, process)
-    cluster.ssh.scan_keys = lambda target, timeout: Scan(target.host, 22, "", [], output=text)
+    cluster.ssh.scan_keys = lambda target, timeout: Scan(
+        target.host, 22, [], SSHFailure("not-ssh", text)
+    )
     return ["check_ssh", "host_keys", "preflight", "expand w-2", "remove_node w-1"]
 
 
@@ -259,7 +262,7 @@ def test_salt_runs_nothing_in_the_output_of_host_keys(cluster, code, tmp_path):
     scan_keys = cluster.ssh.scan_keys
 
     def scan(target, timeout):
-        failed = Scan(target.host, 22, "", [], output=code)
+        failed = Scan(target.host, 22, [], SSHFailure("not-ssh", code))
         return failed if target.name == "w-1" else scan_keys(target, timeout)
 
     cluster.ssh.scan_keys = scan

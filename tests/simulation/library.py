@@ -34,6 +34,7 @@ from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.platform import tcp
 from metalk8s_expand.platform.salt import capacity, file_server, running_jobs, sls_renderer
 from metalk8s_expand.platform.salt import pillar as compilation
+from metalk8s_expand.platform.ssh import host_keys
 from metalk8s_expand.runs.locking import holder, lock
 from metalk8s_expand.runs.reports import storage
 from tests.fakes import salt_loaders
@@ -149,6 +150,7 @@ def _list_other_systems():
     yield file_server, "Fileserver", lambda opts: current.cluster.master
     yield running_jobs, "list_runners", _forward("master.list_runners")
     yield running_jobs, "kill", _forward("master.kill_runner")
+    yield host_keys, "match_patterns", ssh.match_patterns
     yield tcp, "try_connections", _forward("try_connections")
     yield holder, "read_pid_scope", lambda: ("boot", "pids")
     yield holder, "read_process_fingerprint", lambda pid: f"boot/pids/1/{current.cluster.calls}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 from metalk8s_expand.cluster.hosts.minion_key import PENDING, PUBLIC_KEY_PATH, RESTART_COMMAND
@@ -28,6 +29,12 @@ CHECKS = (
     "swap",
     "systemd",
 )
+
+
+def match_patterns(name, lines):
+    """Takes the place of ``ssh-keygen -F``, for the wildcards that simulated masters have."""
+    entries = (line.strip().split(" ", 1) for line in lines)
+    return {key for pattern, key in entries if fnmatchcase(name, pattern)}
 
 
 class Ssh:
@@ -80,7 +87,7 @@ class Ssh:
         def scan():
             machine = self.impostors.get(target.host) or self._cluster.machines[target.host]
             key = HostKey(*(machine.host_key or build_host_key(b"")).split())
-            return Scan(target.host, target.port, "", [key] if machine.is_on else [])
+            return Scan(target.host, target.port, [key] if machine.is_on else [])
 
         return self._cluster.send(f"ssh {target.host} keyscan", scan)
 

@@ -43,7 +43,7 @@ def child_processes(monkeypatch: pytest.MonkeyPatch) -> None:
 
     child = SimpleNamespace(is_done=lambda wait_s: True, result=Inspection, cancel=lambda: None)
     monkeypatch.setattr(saltenv_inspector, "ChildCall", lambda *_, **__: child)
-    monkeypatch.setattr(ssh_command, "_run", refuse)
+    monkeypatch.setattr(ssh_command, "run", refuse)
 
 
 PILLARS: dict[tuple[str, ...], Any] = {}

@@ -107,9 +107,10 @@ def test_problem_and_hint_are_escaped() -> None:
 
 
 def test_host_keys_of_another_form_are_dropped() -> None:
-    keys = {"ssh-\x1b[2Jrsa": {"A" * 20}, "ssh-rsa": {"A" * 20, "\x1b" * 20}}
-    with mock.patch.object(host_keys, "_scan", return_value=keys):
-        assert host_keys.scan_keys("h", 22, 1.0) == [host_keys.HostKey("ssh-rsa", "A" * 20)]
+    key, escapes = "A" * 20, "\x1b" * 20
+    lines = [f"ssh-\x1b[2Jrsa {key}", f"ssh-rsa {escapes}", f"ssh-rsa {key}", f"ssh-ed25519 {key}"]
+    offered = host_keys.parse_offered_keys("".join(f"h {line}\n" for line in lines))
+    assert [each.line for each in offered] == [f"ssh-ed25519 {key}", f"ssh-rsa {key}"]
 
 
 # Salt: returns of jobs and answers of minions.

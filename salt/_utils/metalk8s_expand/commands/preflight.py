@@ -37,9 +37,7 @@ from metalk8s_expand.platform.messages import (
     build_command,
     serialize_details,
     serialize_texts,
-    to_problem,
 )
-from metalk8s_expand.platform.remote.redact_logs import redact
 from metalk8s_expand.platform.sanitize import escape_jinja
 from metalk8s_expand.platform.ssh import client
 from metalk8s_expand.platform.ssh.process import run_on_all
@@ -48,9 +46,6 @@ from metalk8s_expand.platform.ssh.target import Target
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-
-# How many lines of output from ssh and its proxy an error includes.
-MAX_OUTPUT_LINES = 5
 
 
 def check_ssh(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:
@@ -211,10 +206,9 @@ def _describe_host(
 
 
 def _build_scan_error(target: Target, scan: client.Scan) -> UnreachableError:
-    route = f" through {scan.proxy}" if scan.proxy else ""
-    message = f"no SSH server offers a host key at {scan.host} port {scan.port}{route}"
+    message = f"no SSH server offers a host key at {scan.host} port {scan.port}"
     failure = scan.failure
-    if failure and failure.message:
+    if failure:
         message += f": {failure.message}"
     diagnose = Hint("find the cause on the master: ", build_command("check_ssh", target.name))
     return UnreachableError(
@@ -222,9 +216,6 @@ def _build_scan_error(target: Target, scan: client.Scan) -> UnreachableError:
         code="host-key-scan-failed",
         cause=failure.cause if failure else None,
         node=target.name,
-        problems=[
-            to_problem(line) for line in redact(scan.output).splitlines()[-MAX_OUTPUT_LINES:]
-        ],
         hint=failure.format_hint(target) if failure else diagnose,
     )
 

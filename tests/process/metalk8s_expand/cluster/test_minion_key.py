@@ -262,7 +262,7 @@ def test_host_without_key_is_an_error(sshd: Sshd, clock: FakeClock, script: str)
 
 def test_unreachable_host_is_an_error(sshd: Sshd, clock: FakeClock) -> None:
     keys = key_of(clock)
-    with pytest.raises(UnreachableError, match="connection refused"):
+    with pytest.raises(UnreachableError, match="Connection refused"):
         minion_key.accept(
             keys, minions_of(keys), SshClient(), sshd.target(port=free_port()), 5, clock
         )  # type: ignore[arg-type]

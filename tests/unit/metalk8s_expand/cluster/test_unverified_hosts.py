@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import mock
 import pytest
 
 from metalk8s_expand.cluster.config import settings
+from metalk8s_expand.cluster.hosts import unverified_hosts
 from metalk8s_expand.cluster.hosts.unverified_hosts import find_warnings
+from metalk8s_expand.platform.ssh import host_keys
 from tests.simulation.cluster import Cluster
 
 KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl"
@@ -43,8 +46,18 @@ def test_warning_names_the_nodes_without_any_key(known_hosts: Path) -> None:
 
 
 def test_no_warning_if_every_key_is_known(known_hosts: Path) -> None:
-    known_hosts.write_text(f"192.0.2.2 {KEY}\n@cert-authority [192.0.2.*]:2222 {KEY}\n|1|x {KEY}\n")
+    known_hosts.write_text(f"192.0.2.2 {KEY}\n@cert-authority [192.0.2.3]:2222 {KEY}\n")
     assert warn(known_hosts) == []
+
+
+def test_lookups_of_hashed_names_are_limited(known_hosts: Path) -> None:
+    known_hosts.write_text(f"|1|salt|hash {KEY}\n")
+    with (
+        mock.patch.object(unverified_hosts, "MAX_LOOKUPS", 1),
+        mock.patch.object(host_keys, "match_patterns", return_value=set()) as match_patterns,
+    ):
+        assert len(warn(known_hosts)) == 1
+    assert match_patterns.call_count == 1
 
 
 @pytest.mark.parametrize("source", [None, "pillar", "known_hosts", "accept-new"])

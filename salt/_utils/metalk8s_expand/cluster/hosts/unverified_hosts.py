@@ -22,9 +22,9 @@ from metalk8s_expand.platform.ssh.target import Target
 log = logging.getLogger(__name__)
 
 
-# A hashed name or a wildcard has to be compared with every host. Beyond this many comparisons, the
-# warning is not worth its time.
-MAX_COMPARISONS = 100_000
+# If known_hosts has hashed names or wildcards, each lookup takes a process. A warning is only worth
+# this many.
+MAX_LOOKUPS = 100
 # ``host_keys`` only accepts declared nodes.
 UNDECLARED_ADVICE = (
     "Pass ssh='{host_key: KEY}', where KEY is the line in one of its /etc/ssh/ssh_host_*_key.pub"
@@ -98,17 +98,18 @@ def _advise_declaring(names: Sequence[str]) -> Hint:
 
 def _list_unknown(nodes: Iterable[NodeSpec], shared: roster.RosterSettings) -> list[str]:
     """Return the names of the nodes whose key is neither declared, known nor vouched for."""
+    known = shared.known_keys
     unlisted = [
         node
         for node in nodes
-        if not node.ssh.host_key
-        and not shared.known_keys.is_named(node.ssh.host, node.ssh.port)
+        if not node.ssh.host_key and not known.is_named(node.ssh.host, node.ssh.port)
+    ]
+    return [
+        node.name
+        for node in (unlisted[:MAX_LOOKUPS] if known.patterns else unlisted)
+        if not known.find_keys(node.ssh.host, node.ssh.port)
         and not roster.find_vouched_key(node.name, node.ssh, shared)
     ]
-    if not unlisted or len(unlisted) * len(shared.known_keys.patterns) > MAX_COMPARISONS:
-        return []
-    find_keys = shared.known_keys.find_keys
-    return [node.name for node in unlisted if not find_keys(node.ssh.host, node.ssh.port)]
 
 
 # Let an accepted minion vouch for the SSH host key of its host.

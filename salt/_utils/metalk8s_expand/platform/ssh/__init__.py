@@ -1,6 +1,5 @@
-"""OpenSSH: commands, keys, host keys and the diagnosis of failures. Runs on the Salt master.
+"""OpenSSH on the Salt master: commands, scripts and host keys.
 
-Start at ``client``, which runs ``ssh`` for a ``target`` within the limits of ``process``. Only
-after a failure does ``diagnosis`` examine the port, the keys, or the debug log of a login through a
-jump host. It names a cause from ``failures``, which has the hint for it.
+Start at ``client``. It makes a ``login`` to a ``target``, within the limits of ``process``. If that
+fails, ``diagnosis`` looks the login's log up in the table of ``failures``.
 """

@@ -1,18 +1,7 @@
 """Run programs such as ``ssh`` with limits on time and output, for one host or many in parallel.
 
-Each host has its own thread, so unresponsive hosts do not delay the others. The number of processes
-is limited, because each needs several megabytes of memory and a lot of CPU time. Before it starts a
-process, a thread must acquire a slot, which is one unit of a semaphore:
-
-* There are ``max_parallel`` regular slots. A host holds one only while its process is running.
-* If a host sends no SSH banner within two seconds, its process exits. The thread then watches the
-  port with a plain socket (``probe_port``), and requests a slot again once the banner arrives.
-* A process that runs longer than a normal login (the home directory, PAM or the command hangs)
-  moves to one of ``max_parallel`` overflow slots. If those are full, it keeps its regular slot.
-
-An unresponsive host therefore holds a slot for two seconds, whatever its timeout, and there are
-never more than ``2 * max_parallel`` processes. Waiting for a slot does not count against a host's
-``TimeBudget``.
+Each host has a thread, but processes are expensive, so each needs one of ``max_parallel`` slots. A
+process that hangs moves to one of as many overflow slots, so that it does not delay healthy hosts.
 """
 
 from __future__ import annotations
@@ -28,8 +17,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
+from pathlib import Path
 from shutil import which
-from tempfile import TemporaryFile
+from tempfile import TemporaryDirectory, TemporaryFile
 from threading import Event, Semaphore
 from typing import IO, Protocol, TypeVar
 
@@ -38,35 +28,25 @@ from metalk8s_expand.platform.errors import ExpandError, UnreachableError
 
 log = logging.getLogger(__name__)
 
+# Far more than our scripts print, and far less than a misbehaving host can send before its timeout.
+MAX_OUTPUT_BYTES = 4 << 20
+# The kernel stops a flood between two of our checks at 1 GiB, in blocks of 512 bytes. The limit is
+# generous because it applies to every file. ssh starts its helpers with $SHELL, which is nologin
+# for a service account.
+WRAPPER = f'ulimit -f {(1 << 30) // 512}; export SHELL=/bin/sh; exec "$@"'
+TICK_S = 1.0
+HANG_THRESHOLD_S = 3.0
+# Threads beyond ``max_parallel``, for hosts whose work waits for something other than a process.
+MAX_EXTRA_THREADS = 512
+
 
 class Named(Protocol):
-    """A host to pass to ``run_on_all``, which keys its results by the host's ``name``."""
-
     @property
     def name(self) -> str: ...
 
 
-AnyTarget = TypeVar("AnyTarget", bound=Named)
+Host = TypeVar("Host", bound=Named)
 Result = TypeVar("Result")
-
-
-# Far more than our scripts print, and far less than a misbehaving host can send before its timeout.
-MAX_OUTPUT_BYTES = 4 << 20
-# Enforced by the kernel, to stop a flood between two checks of the output size. It is generous
-# because it also applies to other files, such as known_hosts and the log of a proxy command.
-MAX_FILE_BYTES = 1 << 30
-# The shell counts in blocks of 512 bytes.
-ULIMIT_WRAPPER = f'ulimit -f {MAX_FILE_BYTES // 512}; exec "$@"'
-TICK_S = 1.0
-
-# Called about once a second with the elapsed time. Returns whether the process may continue.
-Tick = Callable[[float], bool]
-
-# How many threads to start beyond ``max_parallel``, so that unresponsive hosts do not occupy them
-# all. If more hosts than this are unresponsive, the healthy ones have to wait too.
-MAX_EXTRA_THREADS = 512
-# A process moves to an overflow slot after this time.
-HANG_THRESHOLD_S = 3.0
 
 
 @dataclass(frozen=True)
@@ -76,200 +56,153 @@ class ProcessResult:
     stdout: str
     stderr: str
     elapsed: float
-    # Whether the output reached ``MAX_OUTPUT_BYTES``.
     flooded: bool = False
 
 
-def run_program(
-    arguments: Sequence[str],
-    stdin: str = "",
-    timeout: float = 10.0,
-    tick: Tick = lambda elapsed: True,
-) -> ProcessResult:
-    """Run a program on the master. Raises FileNotFoundError if it does not exist.
+class _Slots:
+    def __init__(self, count: int) -> None:
+        self._regular = Semaphore(count)
+        self._overflow = Semaphore(count)
+        self.cancelled = Event()
 
-    It is killed after ``timeout`` seconds, if it prints too much, or if ``tick`` returns False.
-    """
-    if which(arguments[0]) is None:
-        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), arguments[0])
-    started = time.monotonic()
-    with _open_standard_streams(stdin) as (stdin_file, stdout, stderr):
+    @contextmanager
+    def hold(self) -> Iterator[Callable[[], None]]:
+        """Wait for a slot. The yielded function moves to an overflow slot, if one is free."""
+        held = self._regular
 
-        def should_continue(elapsed: float) -> bool:
-            sizes = [os.fstat(file.fileno()).st_size for file in (stdout, stderr)]
-            return max(sizes) < MAX_OUTPUT_BYTES and tick(elapsed)
+        def step_aside() -> None:
+            nonlocal held
+            if held is self._regular and self._overflow.acquire(blocking=False):
+                held.release()
+                held = self._overflow
 
-        process = subprocess.Popen(
-            ["/bin/sh", "-c", ULIMIT_WRAPPER, "sh", *arguments],
-            stdin=stdin_file,
-            stdout=stdout,
-            stderr=stderr,
-            # A new session has no terminal to prompt on, and lets us kill the process together
-            # with its children, such as a proxy command.
-            start_new_session=True,
-        )
-        with process:
-            try:
-                _wait(process, started, timeout, should_continue)
-            finally:
-                returncode = process.returncode
-                if returncode is None:
-                    with suppress(ProcessLookupError):
-                        os.killpg(process.pid, signal.SIGKILL)
-        stdout_bytes = _read_output(stdout)
-        stderr_bytes = _read_output(stderr)
-    flooded = max(len(stdout_bytes), len(stderr_bytes)) >= MAX_OUTPUT_BYTES
-    return ProcessResult(
-        None if flooded else returncode,
-        stdout_bytes.decode(errors="replace"),
-        stderr_bytes.decode(errors="replace"),
-        time.monotonic() - started,
-        flooded,
-    )
+        held.acquire()
+        try:
+            if self.cancelled.is_set():
+                raise UnreachableError(
+                    "skipped because the work on all hosts was cancelled", code="ssh-cancelled"
+                )
+            yield step_aside
+        finally:
+            held.release()
 
 
-@contextmanager
-def _open_standard_streams(stdin: str) -> Iterator[tuple[IO[bytes], IO[bytes], IO[bytes]]]:
-    """Unlike pipes, files need no thread to drain them, and the kernel can limit their size."""
-    try:
-        stdin_file = TemporaryFile()  # noqa: SIM115
-        stdout = TemporaryFile()  # noqa: SIM115
-        stderr = TemporaryFile()  # noqa: SIM115
-        stdin_file.write(stdin.encode())
-        stdin_file.seek(0)
-    except OSError as exc:
-        raise UnreachableError(
-            f"the master cannot write a temporary file: {exc.strerror}",
-            code="temporary-file-unwritable",
-            hint="free space in /tmp on the master",
-        ) from exc
-    with stdin_file, stdout, stderr:
-        yield stdin_file, stdout, stderr
-
-
-def _read_output(file: IO[bytes]) -> bytes:
-    file.seek(0)
-    return file.read(MAX_OUTPUT_BYTES)
-
-
-def _wait(process: subprocess.Popen[bytes], started: float, timeout: float, tick: Tick) -> None:
-    while (elapsed := time.monotonic() - started) < timeout and tick(elapsed):
-        with suppress(subprocess.TimeoutExpired):
-            process.wait(min(TICK_S, timeout - elapsed))
-            return
+_current_slots: ContextVar[_Slots | None] = ContextVar("ssh_slots", default=None)
 
 
 def run_on_all(
-    targets: Iterable[AnyTarget], work: Callable[[AnyTarget], Result], max_parallel: int = 32
+    targets: Iterable[Host], work: Callable[[Host], Result], max_parallel: int = 32
 ) -> dict[str, Result | UnreachableError]:
-    """Call ``work`` for each host in parallel, and return the results by host name.
+    """Call ``work`` for each host in parallel, and return the results or errors by name.
 
-    ``max_parallel`` limits the processes that ``work`` starts through ``run``.
-
-    A host that fails has an UnreachableError as its result. That includes unexpected exceptions,
-    which usually mean that the host printed something unexpected. Any other ExpandError cancels
-    the work on all hosts and is raised.
+    An ExpandError other than UnreachableError cancels the work on all hosts, and is raised.
     """
     hosts = list(targets)
     slots = _Slots(max(1, max_parallel))
-
     log.debug("SSH: contacting %d hosts, %d at a time", len(hosts), max_parallel)
 
-    def attempt(target: AnyTarget) -> Result | UnreachableError:
+    def attempt(host: Host) -> Result | UnreachableError:
         _current_slots.set(slots)
         try:
-            return work(target)
-        except UnreachableError as exc:
-            return exc
+            return work(host)
+        except UnreachableError as error:
+            return error
         except ExpandError:
             raise
-        except Exception as exc:
-            log.exception("host %s: unexpected %s", target.name, type(exc).__name__)
+        except Exception as error:
+            # One host that prints something unforeseen must not end the work on the others.
+            log.exception("host %s: unexpected %s", host.name, type(error).__name__)
             return UnreachableError(
-                f"cannot process the host's output: {tracebacks.record(exc)}",
+                f"cannot process the host's output: {tracebacks.record(error)}",
                 code="ssh-invalid-output",
-                node=target.name,
+                node=host.name,
                 hint="log in by hand, and read what the login shell prints",
                 log="/var/log/salt/master",
             )
 
-    names = [host.name for host in hosts]
-    thread_count = min(len(hosts), max_parallel + MAX_EXTRA_THREADS)
-    with ThreadPoolExecutor(max_workers=max(1, thread_count)) as pool:
+    with ThreadPoolExecutor(max(1, min(len(hosts), max_parallel + MAX_EXTRA_THREADS))) as pool:
         try:
-            return dict(zip(names, pool.map(attempt, hosts), strict=True))
+            return dict(zip((host.name for host in hosts), pool.map(attempt, hosts), strict=True))
         except BaseException:
-            slots.close()
+            slots.cancelled.set()
             raise
 
 
-class TimeBudget:
-    """A timeout that all SSH operations on one host share; ``left`` is the remaining seconds.
-
-    Only the time inside ``spent`` blocks counts, so a host loses none while it waits for the
-    ``ssh`` processes of other hosts to finish.
-    """
-
-    def __init__(self, seconds: float) -> None:
-        self.left = seconds
-
-    @contextmanager
-    def spent(self) -> Iterator[None]:
-        started = time.monotonic()
-        try:
-            yield
-        finally:
-            self.left = max(0.0, self.left - (time.monotonic() - started))
-
-    def at_least(self, seconds: float) -> None:
-        """Ensure that at least ``seconds`` remain, to allow time for diagnosing a timeout."""
-        self.left = max(self.left, seconds)
-
-
-def run(arguments: Sequence[str], budget: TimeBudget, stdin: str = "") -> ProcessResult:
-    """Run a program with the time left in ``budget`` as its timeout, and deduct the time it takes.
-
-    Inside ``run_on_all``, this first waits until the limit on concurrent processes allows another.
-    """
+def run_program(arguments: Sequence[str], stdin: str = "", timeout: float = 10.0) -> ProcessResult:
+    """Run a program on the master, or raise FileNotFoundError. ``timeout`` starts with its slot."""
+    if which(arguments[0]) is None:
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), arguments[0])
     slots = _current_slots.get() or _Slots(1)
-    with slots.acquire() as tick, budget.spent():
-        return run_program(arguments, stdin, budget.left, tick)
+    # Unlike pipes, files need no thread to drain them, and the kernel can limit their size.
+    with slots.hold() as step_aside, _open(stdin) as source, _open() as out, _open() as err:
+        started = time.monotonic()
+        command = ["/bin/sh", "-c", WRAPPER, "sh", *arguments]
+        with _start(command, source, out, err) as child:
+            while child.returncode is None and (elapsed := time.monotonic() - started) < timeout:
+                if _is_flooded(out, err) or slots.cancelled.is_set():
+                    break
+                if elapsed >= HANG_THRESHOLD_S:
+                    step_aside()
+                with suppress(subprocess.TimeoutExpired):
+                    child.wait(min(TICK_S, timeout - elapsed))
+            returncode = child.returncode
+        flooded = _is_flooded(out, err)
+        elapsed = time.monotonic() - started
+        return ProcessResult(
+            None if flooded else returncode, _read(out), _read(err), elapsed, flooded
+        )
 
 
-class _Slots:
-    """The regular and the overflow slots that the module's docstring describes."""
-
-    def __init__(self, max_parallel: int) -> None:
-        self._regular = Semaphore(max_parallel)
-        self._overflow = Semaphore(max_parallel)
-        self._closed = Event()
-
-    @contextmanager
-    def acquire(self) -> Iterator[Tick]:
-        """Hold a slot during this block, which must call the yielded ``Tick``."""
-        held = self._regular
-
-        def tick(elapsed: float) -> bool:
-            nonlocal held
-            is_hanging = elapsed >= HANG_THRESHOLD_S and held is self._regular
-            if is_hanging and self._overflow.acquire(blocking=False):
-                held.release()
-                held = self._overflow
-            return not self._closed.is_set()
-
-        held.acquire()
+@contextmanager
+def _start(
+    command: Sequence[str], stdin: IO[bytes], stdout: IO[bytes], stderr: IO[bytes]
+) -> Iterator[subprocess.Popen[bytes]]:
+    """A new session has no terminal to prompt on, and can be killed with its proxy command."""
+    with subprocess.Popen(
+        command, stdin=stdin, stdout=stdout, stderr=stderr, start_new_session=True
+    ) as child:
         try:
-            if self._closed.is_set():
-                raise UnreachableError(
-                    "skipped because the work on all hosts was cancelled", code="ssh-cancelled"
-                )
-            yield tick
+            yield child
         finally:
-            held.release()
-
-    def close(self) -> None:
-        """Prevent new processes from starting, and stop running ones within about a second."""
-        self._closed.set()
+            if child.returncode is None:
+                with suppress(ProcessLookupError):
+                    os.killpg(child.pid, signal.SIGKILL)
 
 
-_current_slots: ContextVar[_Slots | None] = ContextVar("ssh_slots", default=None)
+def _is_flooded(*files: IO[bytes]) -> bool:
+    return any(os.fstat(file.fileno()).st_size >= MAX_OUTPUT_BYTES for file in files)
+
+
+def _read(file: IO[bytes]) -> str:
+    file.seek(0)
+    return file.read(MAX_OUTPUT_BYTES).decode(errors="replace")
+
+
+def _open(content: str = "") -> IO[bytes]:
+    """The file has no name, because its content may be secret."""
+    with _require_space():
+        file = TemporaryFile()  # noqa: SIM115
+        file.write(content.encode())
+        file.seek(0)
+    return file
+
+
+@contextmanager
+def create_directory() -> Iterator[Path]:
+    """Yield a private directory for the files that a program writes."""
+    with _require_space():
+        directory = TemporaryDirectory(prefix="metalk8s-expand-ssh-")
+    with directory as name:
+        yield Path(name)
+
+
+@contextmanager
+def _require_space() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise UnreachableError(
+            f"the master cannot write a temporary file: {error.strerror}",
+            code="temporary-file-unwritable",
+            hint="free space in /tmp on the master",
+        ) from error

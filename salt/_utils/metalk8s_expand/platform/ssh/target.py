@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from dataclasses import dataclass
 
 # OpenSSH uses the first value of each option, so these override the master's.
@@ -21,12 +20,6 @@ FORCED_OPTIONS = (
     "ServerAliveInterval=60",
     "ServerAliveCountMax=3",
 )
-
-
-def unquote_option(option: str) -> str:
-    """Parse an OpenSSH option as salt-ssh does. Raise ValueError unless it is one shell word."""
-    [word] = shlex.split(option)
-    return word
 
 
 @dataclass(frozen=True)

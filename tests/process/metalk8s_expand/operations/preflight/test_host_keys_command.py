@@ -14,9 +14,7 @@ from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.hosts import undeclared_nodes
 from metalk8s_expand.cluster.nodes.manifest import build_manifest
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH
-from metalk8s_expand.platform.ssh import host_keys as ssh_host_keys
 from metalk8s_expand.platform.ssh.client import SshClient
-from metalk8s_expand.platform.ssh.host_keys import HostKey, scan_keys
 from tests.ports import free_port
 from tests.process.metalk8s_expand.conftest import Sshd
 from tests.simulation.cluster import STANDALONE, Cluster
@@ -108,15 +106,5 @@ def test_undeclared_key_of_host_is_named(sshd: Sshd, cluster: Cluster) -> None:
 def test_host_without_ssh_server_is_reported(cluster: Cluster) -> None:
     data, text = run_host_keys(cluster, port=free_port())
     assert (data["hosts"], data["retcode"]) == ({}, 4)
-    assert "no SSH server offers a host key" in data["unreachable"]["w-1"]["message"]
+    assert data["unreachable"]["w-1"]["cause"] == "connection-refused"
     assert "w-1" in text
-
-
-def test_text_of_host_that_is_no_key_is_dropped() -> None:
-    key = "A" * 68
-    offered = {"ssh-rsa": {key}, "ssh-ed25519": {key, "\x1b[2J"}, "evil\n": {key}}
-    with mock.patch.object(ssh_host_keys, "_scan", return_value=offered):
-        assert scan_keys("h", 22, 1.0) == [
-            HostKey("ssh-ed25519", key),
-            HostKey("ssh-rsa", key),
-        ]

@@ -183,7 +183,7 @@ def test_unreachable_and_unfit_hosts_are_reported_together(sshd: Sshd) -> None:
     assert isinstance(error, UnreachableError)
     assert error.code == "hosts-unreachable"
     assert "gone" in error.message
-    assert ["connection refused" in str(problem) for problem in error.problems] == [
+    assert ["Connection refused" in str(problem) for problem in error.problems] == [
         True,
         False,
         False,

@@ -68,7 +68,7 @@ def test_script_without_output_reports_its_stderr(cluster: ClusterContext, sshd:
         mock.patch.object(host_reset, "build_target", lambda *_: sshd.target()),
         mock.patch.object(
             client,
-            "run_python",
+            "run",
             lambda *_, **__: ProcessResult(1, "", "sudo: a password is required", 0.1),
         ),
         pytest.raises(UnreachableError, match="a password is required"),

@@ -7,30 +7,17 @@ from __future__ import annotations
 
 import threading
 from functools import partial
-from pathlib import Path
 
-import mock
 import pytest
 
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.ssh import client, diagnosis, process
-from metalk8s_expand.platform.ssh.failures import CAUSES_IN_SSHD_LOG
+from metalk8s_expand.platform.ssh import client, process
 from metalk8s_expand.platform.ssh.target import Target
 from tests.ports import free_port
 from tests.process.metalk8s_expand.conftest import Sshd
 from tests.timing import GENEROUS_S, does_not_hang
 
 run = partial(client.run, timeout=GENEROUS_S)
-
-
-def refused(target: Target, timeout: float = GENEROUS_S) -> UnreachableError:
-    with pytest.raises(UnreachableError) as error:
-        client.run(target, ["true"], timeout=timeout)
-    assert error.value.node == target.name
-    assert error.value.hint
-    assert bool(error.value.log) == (error.value.cause in CAUSES_IN_SSHD_LOG)
-    assert f"port {target.port}" in error.value.message
-    return error.value
 
 
 def test_a_command_and_what_it_prints(sshd: Sshd) -> None:
@@ -62,57 +49,26 @@ def test_sudo_never_prompts(sshd: Sshd) -> None:
     assert run(sshd.target(sudo=True), ["cat", "/a b"]).stdout == "sudo -n -- cat '/a b'\n"
 
 
-def test_connection_refused() -> None:
-    error = refused(Target("w-1", "127.0.0.1", free_port()))
-    assert error.cause == "connection-refused"
-    assert "connection refused" in error.message
-    assert "sshd" in str(error.hint)
+def test_login_needs_no_shell_on_the_master(sshd: Sshd, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SHELL", "/usr/sbin/nologin")
+    result = run(sshd.target(), ["true"])
+    assert (result.returncode, result.stdout, result.stderr) == (0, "", "")
 
 
-def test_the_key_is_refused(sshd: Sshd, tmp_path: Path) -> None:
-    key = sshd.another_key(f"stranger-{tmp_path.name}")
-    error = refused(sshd.target(key_path=str(key)))
-    assert error.cause == "key-refused-or-user-unknown"
-    assert "Permission denied" in error.message
-    assert "authorized_keys" in str(error.hint)
-
-
-def test_unresponsive_host_fails_within_timeout(silent_port: int) -> None:
-    with (
-        # The diagnosis starts `ssh -G`, which must not time out on a busy machine.
-        mock.patch.object(client, "DIAGNOSIS_TIMEOUT_S", GENEROUS_S),
-        mock.patch.object(process, "run_program", wraps=process.run_program) as run_program,
-        mock.patch.object(diagnosis, "probe_port", wraps=diagnosis.probe_port) as probe_port,
-    ):
-        error = refused(Target("w-1", "127.0.0.1", silent_port), timeout=1.0)
-    assert error.cause == "banner-time-out"
-    # Only one login and one probe wait for the host, each with a short timeout.
-    logins = [call for call in run_program.call_args_list if "-G" not in call.args[0]]
-    assert [call.args[2] for call in logins] == [1.0]
-    assert [call.args[3] for call in probe_port.call_args_list] == [client.MIN_PROBE_TIMEOUT_S]
-
-
-def test_command_that_hangs_after_login_times_out(sshd: Sshd) -> None:
-    with (
-        # The diagnosis connects again, and must not mistake a slow sshd for a silent one.
-        mock.patch.multiple(client, DIAGNOSIS_TIMEOUT_S=GENEROUS_S, MIN_PROBE_TIMEOUT_S=GENEROUS_S),
-        does_not_hang(),
-        pytest.raises(UnreachableError, match="did not finish within 2 s"),
-    ):
-        # Unlike sleep, this command ends with the connection. It prints only to stderr.
-        run(sshd.target(), ["sh", "-c", "while echo >&2; do sleep 1; done"], timeout=2.0)
-
-
-def test_endless_output_is_cut_off(sshd: Sshd) -> None:
-    with pytest.raises(UnreachableError) as error:
-        run(sshd.target(), ["yes"])
-    assert error.value.cause == "output-flood"
-
-
-def test_a_command_that_ends_with_the_code_of_openssh(sshd: Sshd) -> None:
-    with pytest.raises(UnreachableError) as error:
-        run(sshd.target(), ["sh", "-c", "exit 255"])
-    assert error.value.cause == "connection-lost"
+@pytest.mark.parametrize(
+    ("script", "timeout", "cause"),
+    [
+        # Unlike sleep, this loop ends with the connection.
+        ("while echo; do sleep 1; done", 5.0, "command-time-out"),
+        ("yes", GENEROUS_S, "output-flood"),
+        ("exit 255", GENEROUS_S, "shell-runs-no-command"),
+    ],
+)
+def test_failed_command_is_not_quoted(sshd: Sshd, script: str, timeout: float, cause: str) -> None:
+    with does_not_hang(), pytest.raises(UnreachableError) as error:
+        run(sshd.target(), ["sh", "-c", f"{script}\n# hunter2"], timeout=timeout)
+    assert error.value.cause == cause
+    assert "hunter2" not in str(error.value.as_dict())
 
 
 def test_many_hosts_at_a_time_each_with_its_own_outcome(sshd: Sshd, silent_port: int) -> None:

@@ -93,23 +93,9 @@ def test_full_temporary_directory_is_reported() -> None:
         pytest.raises(UnreachableError) as caught,
     ):
         shell("cat", "input")
-    assert caught.value.message == (
-        "the master cannot write a temporary file: No space left on device"
-    )
+    assert caught.value.code == "temporary-file-unwritable"
 
 
 def test_missing_program_raises() -> None:
     with pytest.raises(FileNotFoundError):
         process.run_program(["/no/such/program"])
-
-
-def test_tick_gets_the_elapsed_time_and_can_end_the_process() -> None:
-    with mock.patch.object(process, "TICK_S", 0.05):
-        told: list[float] = []
-
-        def tick(elapsed: float) -> bool:
-            told.append(elapsed)
-            return elapsed < 0.3
-
-        assert process.run_program(["sleep", "60"], timeout=30, tick=tick).returncode is None
-        assert told == sorted(told)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from pathlib import Path
 
 import mock
@@ -10,7 +11,7 @@ import pytest
 
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.ssh import process
-from metalk8s_expand.platform.ssh.process import TimeBudget, run, run_on_all
+from metalk8s_expand.platform.ssh.process import run_on_all, run_program
 from tests.timing import GENEROUS_S, HANG_S, does_not_hang, eventually
 from tests.unit.metalk8s_expand.platform.ssh.test_process_pool import Host, hosts
 
@@ -34,7 +35,7 @@ def most_at_a_time(directory: Path, count: int, max_parallel: int, expected: int
 
     def work(host: Host) -> int:
         command = ["sh", "-c", COUNTED, "sh", str(directory), str(expected)]
-        return int(run(command, TimeBudget(GENEROUS_S)).stdout)
+        return int(run_program(command, timeout=GENEROUS_S).stdout)
 
     counts = list(run_on_all(hosts(count), work, max_parallel).values())
     assert all(isinstance(running, int) for running in counts), counts
@@ -56,7 +57,7 @@ def test_error_on_master_cancels_all_hosts() -> None:
         begun.append(host.name)
         if host.name == "w-0":
             raise SettingsError("no key")
-        run(["sleep", str(HANG_S)], TimeBudget(HANG_S))
+        run_program(["sleep", str(HANG_S)], timeout=HANG_S)
 
     with does_not_hang(), pytest.raises(SettingsError):
         run_on_all(hosts(6), work, max_parallel=2)
@@ -72,9 +73,9 @@ def test_hanging_processes_move_to_overflow_slots(tmp_path: Path) -> None:
     def work(host: Host) -> int | None:
         if host.hangs:
             script = f"touch {tmp_path / host.name}; until [ -e {released} ]; do sleep 0.05; done"
-            return run(["sh", "-c", script], TimeBudget(GENEROUS_S)).returncode
+            return run_program(["sh", "-c", script], timeout=GENEROUS_S).returncode
         eventually("both slots are taken", lambda: len(list(tmp_path.glob("stuck-*"))) == 2)
-        result = run(["true"], TimeBudget(GENEROUS_S))
+        result = run_program(["true"], timeout=GENEROUS_S)
         all_done.wait(GENEROUS_S)
         return result.returncode
 
@@ -94,5 +95,13 @@ def test_overflow_slots_are_limited(tmp_path: Path) -> None:
         assert most_at_a_time(tmp_path, 8, max_parallel=2, expected=4) == 4
 
 
-def test_run_outside_pool_needs_no_slot() -> None:
-    assert run(["echo", "x"], TimeBudget(GENEROUS_S)).stdout == "x\n"
+def test_waiting_for_a_slot_is_not_part_of_the_timeout() -> None:
+    started = threading.Barrier(2)
+
+    def work(host: Host) -> float:
+        started.wait(GENEROUS_S)
+        return run_program(["sleep", "0.2"], timeout=GENEROUS_S).elapsed
+
+    before = time.monotonic()
+    seconds = run_on_all(hosts(2), work, max_parallel=1)
+    assert sum(seconds.values()) <= time.monotonic() - before

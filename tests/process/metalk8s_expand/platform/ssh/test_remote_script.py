@@ -86,7 +86,8 @@ def test_every_login_shell_passes_the_line_on(sudo: bool) -> None:
 def test_script_runs_over_ssh_on_every_python(sshd: Sshd, tmp_path: Path, python: str) -> None:
     (tmp_path / "python3").symlink_to(python)
     sshd.force(f'PATH={tmp_path}:$PATH; export PATH; eval "$SSH_ORIGINAL_COMMAND"')
-    answer = client.run_python(sshd.target(), SCRIPT, '{"a": 1}', 20)
+    with mock.patch.object(client, "build_source", return_value=SCRIPT):
+        answer = client.SshClient().run_script(sshd.target(), os, '{"a": 1}', 20).process
     version = subprocess.run(
         [python, "-c", "import sys; print(list(sys.version_info[:2]))"],
         capture_output=True,
