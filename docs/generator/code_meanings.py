@@ -206,8 +206,6 @@ MEANINGS = {
     "host-is-on": (
         "The removal is refused because `force=True` was given, but the host is reachable."
     ),
-    "host-key-differs": "The host presents another SSH host key than the declared one.",
-    "host-key-matches": "The host presents its declared SSH host key.",
     "host-key-scan-failed": "The host presented no SSH host key.",
     "host-key-unknown": (
         "The host's SSH key is neither declared nor in `known_hosts`, so the login would be"
@@ -532,9 +530,6 @@ MEANINGS = {
     ),
     "python-incompatible": (
         "The host's Python cannot load the compiled modules that salt-ssh sends."
-    ),
-    "python-missing": (
-        "The host has no suitable Python for salt-ssh yet. The deployment installs one."
     ),
     "python-unverified": (
         "The master's `thin_extra_mods` cannot be read, so the host's Python may not be able to"

@@ -9,6 +9,10 @@ from fnmatch import fnmatchcase
 # "error_codes drain-timeout", "plan redeploy_*" or "result remove_node .blocked_pods".
 # Each needs an upgrade step in the changelog. Empty the list when you record a release.
 BREAKS: list[str] = [
+    # These only labeled lines of text, and were never in any JSON.
+    "error_codes host-key-differs",
+    "error_codes host-key-matches",
+    "error_codes python-missing",
     # A reboot evicts every Pod.
     "steps budgets",
     "error_codes staying-pods-lost",

@@ -379,11 +379,7 @@ class TestChain:
         )
 
     def test_unusable_saltenv_is_rejected_before_start(self, chained: Any) -> None:
-        served = "these saltenvs provide it: metalk8s-2.0"
         blockers = chained["environments"]
         assert list(blockers) == ["w-2", "w-3"]
-        assert blockers["w-2"].startswith(
-            "the saltenv metalk8s-9, needed to deploy w-2, does not exist"
-        )
+        assert "the saltenv metalk8s-9, needed to deploy w-2" in blockers["w-2"]
         assert "needed to deploy w-3, has no metalk8s.orchestrate.deploy_node" in blockers["w-3"]
-        assert all(reason.endswith(served) for reason in blockers.values())

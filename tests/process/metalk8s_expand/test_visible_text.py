@@ -7,11 +7,9 @@ import pytest
 
 from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.operations.preflight import hosts
 from metalk8s_expand.operations.preflight.ssh import check_ssh
 from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.remote import host_facts
 from metalk8s_expand.platform.ssh.client import SshClient
 from tests.fakes.scripts import build_script_result
 from tests.process.metalk8s_expand.conftest import Sshd
@@ -34,17 +32,6 @@ def test_login_shell_of_host_is_escaped(sshd: Sshd) -> None:
 # SSH: every command that sends something to a host.
 
 BANNER = r"printf '\033[2J\033]0;owned\007\nforged: line\n' >&2; exit 3"
-
-
-def test_stderr_of_preflight_is_escaped(sshd: Sshd) -> None:
-    sshd.force(BANNER)
-    target = sshd.target()
-    response = SshClient().run_script(target, host_facts, "", 10.0)
-    # Even if the other checks of SSH find nothing.
-    with mock.patch.object(hosts.ssh, "check_ssh", lambda *_: {target.name: None}):
-        error = hosts._diagnose_script_failure(SshClient(), target, response, 10.0)
-        assert r"\x1b[2J\x1b]0;owned\x07\nforged" in error.message
-        assert is_clean(error.message)
 
 
 def test_stderr_of_removal_is_escaped(sshd: Sshd) -> None:

@@ -4,4 +4,7 @@
 ``cluster_facts``, and sends ``platform/remote/host_facts.py`` to each host with a
 ``facts_request``. ``peer_ports`` and ``trials`` add the results of real attempts. ``findings``
 then runs all ``checks`` on those facts, and ``render`` prints the outcome.
+
+``ssh`` and ``host_keys`` serve the commands ``check_ssh`` and ``host_keys``, and ``next_boot``
+checks a node before it is rebooted.
 """

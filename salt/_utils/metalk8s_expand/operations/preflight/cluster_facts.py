@@ -1,19 +1,18 @@
-"""Collect the facts about the existing cluster that the preflight checks need.
+"""Collect what the checks need to know about the existing cluster. Unknown facts stay empty.
 
-They come from the API server and from the Salt master's keys, pillar and grains cache. Minions are
-not trusted: node roles are never taken from data that they report, and the MAC addresses in their
-grains are only used to detect duplicates.
+The sources are the API server, and the Salt master's keys, pillar and cache of grains. Minions are
+not trusted: their grains only serve to find duplicate addresses and peers, and never give a role.
 """
 
 from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import cache
-from itertools import filterfalse
-from typing import Any, Literal
+from typing import Any
 from urllib.parse import urlsplit
 
 from metalk8s_expand.cluster.config import cluster_values
@@ -25,14 +24,10 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member, find_by_node, find_unclaimed
 from metalk8s_expand.cluster.hosts import prepared_hosts, roster
-from metalk8s_expand.cluster.nodes import health, roles, termination
+from metalk8s_expand.cluster.nodes import health, node_addresses, roles, termination
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
-from metalk8s_expand.cluster.nodes.node_addresses import (
-    collect_node_addresses,
-    get_internal_ip,
-    list_calico_addresses,
-)
 from metalk8s_expand.cluster.nodes.presence import ConflictingNode
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot, read_snapshot
 from metalk8s_expand.cluster.workloads import drain_rules
 from metalk8s_expand.deployments.cluster_wide.known_profiles import ALL_PROFILES
@@ -55,6 +50,7 @@ from metalk8s_expand.platform.kubernetes.objects import (
 from metalk8s_expand.platform.parsing.addresses import canonicalize
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.salt.master import read_extension_options, read_master_fingerprint
+from metalk8s_expand.platform.salt.minions import Minions
 from metalk8s_expand.platform.salt.pillar import read_master_pillar
 from metalk8s_expand.platform.salt_calls.master import get_python_version
 from metalk8s_expand.platform.salt_calls.ssh import list_compiled_files
@@ -62,12 +58,9 @@ from metalk8s_expand.runs.journal.reader import read_journal
 
 log = logging.getLogger(__name__)
 
-# The types of Node address that are IP addresses.
-IP_ADDRESS_TYPES = ("InternalIP", "ExternalIP")
 # From this version of Kubernetes on, the kubelet's option failCgroupV1 is true by default.
 FAIL_CGROUP_V1_SINCE = (1, 35)
-DEFAULT_PORT_BY_SCHEME = {"http": 80, "https": 443}
-DESCRIPTIONS = {CheckName.ARTIFACTS: "artifact store", CheckName.SALT_MASTER: "Salt master"}
+DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
 def collect_cluster_facts(
@@ -76,33 +69,39 @@ def collect_cluster_facts(
     names: Iterable[str] | None = None,
     snapshot: ClusterSnapshot | None = None,
 ) -> ClusterFacts:
-    """Collect the facts for the nodes in ``names``, or for all. Unknown ones stay empty."""
+    """Collect the facts for the nodes in ``names``, or for all declared ones."""
     names = list(settings.nodes if names is None else names)
-    needs_etcd = any(
-        settings.nodes[name].is_control_plane for name in names if name in settings.nodes
-    )
+    selected = [settings.nodes[name] for name in names if name in settings.nodes]
+    # A query of etcd waits for dead members, so workers do without it.
+    needs_etcd = any(node.is_control_plane for node in selected)
     snapshot = snapshot or read_snapshot(cluster, None if needs_etcd else ())
+    members = (snapshot.members or ()) if needs_etcd else ()
     nodes = list(snapshot.nodes.values())
-    bootstrap_node = next(iter(snapshot.select_nodes(roles.BOOTSTRAP)), None)
-    cluster_pillar = _read_cluster_pillar(cluster, bootstrap_node)
-    config = _read_configuration(cluster, settings, cluster_pillar)
-    version = cluster.version(nodes)
-    if version:
-        config = config.with_value(cluster_values.VERSION, version)
-    minion_keys = cluster.keys().public_keys(name for name in names if name != snapshot.removed)
-    profiles, unreadable_versions = _read_profiles(cluster, settings, names)
     # The host of a terminating Node may already be reset, so new hosts need not reach it.
-    active_nodes = [node for node in nodes if not termination.is_terminating(node)]
-    members = snapshot.members if needs_etcd else None
-    kubelet_options = cluster_pillar.get("kubelet") or {}
-    added_roles = _find_added_roles(cluster, snapshot, settings, names)
-    facts = ClusterFacts(
-        nodes=_describe_nodes(cluster, nodes, settings.nodes),
-        endpoints=_list_endpoints(cluster, cluster_pillar, active_nodes, profiles.values()),
-        etcd_peers=_find_etcd_peers(active_nodes, members),
-        down_members=frozenset(member.name for member in members or () if member.healthy is None),
-        keys={name: compute_fingerprint(key) for name, key in minion_keys.items()},
-        unaccepted_minions=frozenset(filterfalse(cluster.keys().is_verified, minion_keys)),
+    active = [node for node in nodes if not termination.is_terminating(node)]
+    bootstrap = next(iter(snapshot.select_nodes(roles.BOOTSTRAP)), None)
+    bootstrap_info = _get_mapping(bootstrap, "status", "nodeInfo")
+    pillar = _read_pillar(cluster, get_name(bootstrap)) if bootstrap else {}
+    description = _get_mapping(pillar, "metalk8s", "cluster")
+    kubelet = _get_mapping(description, "kubelet")
+    config = _read_configuration(cluster, settings, description)
+    if version := cluster.version(nodes):
+        config = config.with_value(cluster_values.VERSION, version)
+    keys = cluster.keys().public_keys(name for name in names if name != snapshot.removed)
+    profiles, unreadable_versions = _read_profiles(cluster, selected)
+    added_roles = _find_added_roles(cluster, snapshot, selected)
+    minions = cluster.minions()
+    return ClusterFacts(
+        nodes={get_name(node): _describe_node(node, minions, settings) for node in nodes},
+        endpoints=(
+            *_list_api_servers(active),
+            *_list_artifact_stores(cluster, description, active, profiles.values()),
+            *_list_salt_masters(cluster, description, active),
+        ),
+        etcd_peers=_find_etcd_peers(active, members),
+        down_members=frozenset(member.name for member in members if member.healthy is None),
+        keys={name: compute_fingerprint(key) for name, key in keys.items()},
+        unaccepted_minions=frozenset(name for name in keys if not cluster.keys().is_verified(name)),
         master_key=read_master_fingerprint(cluster.opts),
         master_python=get_python_version(),
         compiled_files=list_compiled_files(str(cluster.opts.get("thin_extra_mods") or "")),
@@ -112,74 +111,122 @@ def collect_cluster_facts(
         service_cidr=settings.service_cidr or config.single(cluster_values.SERVICE) or None,
         control_plane=config.items(cluster_values.CONTROL_PLANE),
         workload_plane=config.items(cluster_values.WORKLOAD_PLANE),
-        profiles=profiles,
-        accepts_swap=kubelet_options.get("failSwapOn") is False,
-        refuses_cgroup_v1=_refuses_cgroup_v1(kubelet_options, bootstrap_node),
-        kubelet_options=kubelet_options,
-        unreadable_versions=unreadable_versions,
-        architecture=_get_node_info(bootstrap_node or {}, "architecture"),
         workload_mtu=int(config.single(cluster_values.WORKLOAD_MTU) or 0) or None,
-        lacks_dns_upstream=bool(cluster_pillar) and not cluster_pillar.get("dns_upstream"),
-        resolv_conf=kubelet_options.get("resolvConf"),
         has_proxy=any(config.items(cluster_values.PROXIES[key]) for key in ("http", "https")),
+        profiles=profiles,
+        unreadable_versions=unreadable_versions,
+        architecture=bootstrap_info.get("architecture") or "",
+        kubelet_options=kubelet,
+        accepts_swap=kubelet.get("failSwapOn") is False,
+        refuses_cgroup_v1=bool(kubelet.get("failCgroupV1", _needs_cgroup_v2(bootstrap_info))),
+        resolv_conf=kubelet.get("resolvConf"),
+        lacks_dns_upstream=bool(description) and not description.get("dns_upstream"),
         added_roles=added_roles,
         host_ports={
-            name: _list_host_ports(cluster, name) for name in added_roles.keys() & snapshot.nodes
+            name: _list_host_ports(cluster, name) for name in added_roles if name in snapshot.nodes
         },
         wiped_node=snapshot.removed if snapshot.wiped_node else None,
         preparations=prepared_hosts.read(cluster, snapshot.nodes, removed=snapshot.removed),
     )
-    log.debug(
-        "cluster facts: version %r, %d Nodes, %d etcd members, %d endpoints",
-        facts.version,
-        len(facts.nodes),
-        len(facts.etcd_peers),
-        len(facts.endpoints),
+
+
+def _get_mapping(data: object, *keys: str) -> Mapping[str, Any]:
+    """Return a nested mapping, or an empty one: pillars and grains can have any shape."""
+    for key in keys:
+        data = data.get(key) if isinstance(data, Mapping) else None
+    return data if isinstance(data, Mapping) else {}
+
+
+def _read_pillar(cluster: ClusterContext, minion_id: str | None = None) -> Mapping[str, Any]:
+    try:
+        return read_master_pillar(cluster.opts, minion_id)
+    except SettingsError as error:
+        log.warning("the facts of the cluster are unknown: %s", error)
+        return {}
+
+
+def _read_configuration(
+    cluster: ClusterContext, settings: Settings, description: Mapping[str, Any]
+) -> ClusterConfiguration:
+    fallback = cluster_values.parse_description(description, "the bootstrap node")
+    try:
+        # Rendering the pillar again takes seconds with many nodes.
+        config = settings.cluster or read_cluster_configuration(cluster.opts)
+    except SettingsError as error:
+        log.warning("the configuration of the cluster is unknown: %s", error)
+        return fallback
+    return config.with_fallback(fallback)
+
+
+def _read_profiles(
+    cluster: ClusterContext, nodes: Sequence[NodeSpec]
+) -> tuple[dict[str, HostProfile], frozenset[str]]:
+    """Return the profile of each of the nodes' versions, and the versions that are unreadable."""
+    read_pillar = cache(lambda: _read_pillar(cluster))
+    profiles, unreadable = {}, set()
+    for version in sorted({node.version for node in nodes}):
+        try:
+            deployment = resolve_deployment(cluster, version)
+            # The rest of the profile applies even if the requirements cannot be read.
+            profiles[version] = deployment.host_profile
+            requirements = deployment.read_host_requirements(cluster, version, read_pillar)
+            profiles[version] = replace(deployment.host_profile, requirements=requirements)
+        except UnreachableError as error:
+            log.warning("the host requirements of %s are unknown: %s", version, error.message)
+            unreadable.add(version)
+    return profiles, frozenset(unreadable)
+
+
+def _needs_cgroup_v2(node_info: Mapping[str, Any]) -> bool:
+    match = re.match(r"v(\d{1,4})\.(\d{1,4})", node_info.get("kubeletVersion") or "")
+    return match is not None and (int(match[1]), int(match[2])) >= FAIL_CGROUP_V1_SINCE
+
+
+def _describe_node(node: NodeObject, minions: Minions, settings: Settings) -> ExistingNode:
+    name = get_name(node)
+    grains = dict(minions.grains([name])).get(name)
+    info = _get_mapping(node, "status", "nodeInfo")
+    calico_addresses = tuple(node_addresses.list_calico_addresses(node))
+    paths = [profile.planes.workload_address_grain for profile in ALL_PROFILES if profile.planes]
+    recorded = [_get_mapping(grains, grain).get(key) for grain, key in paths]
+    return ExistingNode(
+        name=name,
+        addresses=tuple(
+            canonicalize(str(entry["address"]))
+            for entry in _get_mapping(node, "status").get("addresses") or ()
+            if entry.get("type") in ("InternalIP", "ExternalIP")
+        ),
+        machine_id=info.get("machineID") or "",
+        product_uuid=info.get("systemUUID") or "",
+        macs=tuple(str(mac).lower() for mac in _get_mapping(grains, "hwaddr_interfaces").values()),
+        version=get_labels(node).get(VERSION_LABEL, ""),
+        deployed=health.is_deployed(node),
+        state=ConflictingNode.from_node(node, settings.nodes),
+        workload_address=str(next(filter(None, [*recorded, *calico_addresses]), "")),
+        calico_addresses=calico_addresses,
     )
-    return facts
-
-
-def _find_etcd_peers(
-    nodes: Sequence[NodeObject], members: Sequence[Member] | None
-) -> dict[str, str]:
-    """Return the addresses of the members that a new one must reach, by node name."""
-    labeled = _collect_role_addresses(nodes, roles.ETCD)
-    if not members:
-        return labeled
-    voters = quorum.list_voters(members)
-    addresses = collect_node_addresses({}, [node for node in nodes if get_name(node) in labeled])
-    # A partly removed or partly added node has the label, but no member to reach.
-    peers = {
-        name: address for name, address in labeled.items() if find_by_node(voters, name, addresses)
-    }
-    # A voter outlives its Node and its label.
-    for voter in find_unclaimed(voters, addresses):
-        if voter.name and voter.addresses:
-            peers.setdefault(voter.name, voter.addresses[0])
-    return peers
 
 
 def _find_added_roles(
-    cluster: ClusterContext, snapshot: ClusterSnapshot, settings: Settings, names: Sequence[str]
+    cluster: ClusterContext, snapshot: ClusterSnapshot, nodes: Sequence[NodeSpec]
 ) -> dict[str, tuple[str, ...]]:
-    """Return the roles that are new to the running host of each of the named nodes."""
+    """Return the roles that are new to the running host of each node."""
     read_record = cache(lambda: read_journal(cluster.kube))
     added_roles = {}
-    for name in settings.nodes.keys() & names:
-        node_obj = snapshot.nodes.get(name, snapshot.wiped_node)
-        if node_obj and (added := health.list_added_roles(settings.nodes[name], node_obj)):
+    for node in nodes:
+        node_obj = snapshot.nodes.get(node.name, snapshot.wiped_node)
+        if node_obj and (added := health.list_added_roles(node, node_obj)):
             # An unfinished rollback has removed the labels, but not yet the files.
             record = read_record()
-            addition = record.get_role_addition(node_obj) if record else None
-            added_roles[name] = roles.subtract_core_roles(added, addition.roles if addition else ())
+            begun = record.get_role_addition(node_obj) if record else None
+            added_roles[node.name] = roles.subtract_core_roles(added, begun.roles if begun else ())
     return added_roles
 
 
 def _list_host_ports(cluster: ClusterContext, name: str) -> list[HostPort]:
-    pods = cluster.kube.list_cached_pods(name)
     return [
         HostPort(port.get("hostIP", ""), port["hostPort"], drain_rules.format_pod_name(pod))
-        for pod in pods
+        for pod in cluster.kube.list_cached_pods(name)
         # A Pod in the host's network has real sockets.
         if not drain_rules.has_finished(pod) and not pod["spec"].get("hostNetwork")
         for container in pod["spec"].get("containers") or ()
@@ -188,214 +235,84 @@ def _list_host_ports(cluster: ClusterContext, name: str) -> list[HostPort]:
     ]
 
 
-def _get_node_info(
-    node: NodeObject, key: Literal["architecture", "machineID", "systemUUID"]
-) -> str:
-    return str(((node.get("status") or {}).get("nodeInfo") or {}).get(key) or "")
+def _find_addresses(nodes: Iterable[NodeObject], role: str) -> dict[str, str]:
+    return {
+        get_name(node): address
+        for node in nodes
+        if roles.has_role(node, role) and (address := node_addresses.get_internal_ip(node))
+    }
 
 
-def _refuses_cgroup_v1(kubelet_options: Mapping[str, Any], bootstrap: NodeObject | None) -> bool:
-    """Return whether a kubelet of the bootstrap node's version, with these options, needs v2."""
-    if "failCgroupV1" in kubelet_options:
-        return bool(kubelet_options["failCgroupV1"])
-    if bootstrap is None or not health.is_deployed(bootstrap):
-        return False
-    version = re.match(r"v(\d{1,4})\.(\d{1,4})", bootstrap["status"]["nodeInfo"]["kubeletVersion"])
-    return version is not None and (int(version[1]), int(version[2])) >= FAIL_CGROUP_V1_SINCE
+def _find_etcd_peers(nodes: Sequence[NodeObject], members: Sequence[Member]) -> dict[str, str]:
+    """Return the addresses of the members that a new one must reach, by node name."""
+    peers = _find_addresses(nodes, roles.ETCD)
+    if not members:
+        return peers
+    voters = quorum.list_voters(members)
+    owners = node_addresses.collect_node_addresses({}, [n for n in nodes if get_name(n) in peers])
+    # A partly removed or added node has the label but no voter, and a voter outlives its Node.
+    peers = {name: each for name, each in peers.items() if find_by_node(voters, name, owners)}
+    for voter in find_unclaimed(voters, owners):
+        if voter.name and voter.addresses:
+            peers.setdefault(voter.name, voter.addresses[0])
+    return peers
 
 
-def _read_profiles(
-    cluster: ClusterContext, settings: Settings, names: Sequence[str]
-) -> tuple[dict[str, HostProfile], frozenset[str]]:
-    """Return the host profile of each version that the named nodes use.
-
-    The second result has the versions whose saltenv could not be read completely.
-    """
-    read_pillar = cache(lambda: _read_pillar(cluster))
-    profiles = {}
-    unreadable = set()
-    versions = {settings.nodes[name].version for name in names if name in settings.nodes}
-    for version in sorted(versions):
-        try:
-            deployment = resolve_deployment(cluster, version)
-            # The rest of the profile applies even if the requirements cannot be read.
-            profiles[version] = deployment.host_profile
-            requirements = deployment.read_host_requirements(cluster, version, read_pillar)
-        except UnreachableError as error:
-            log.warning("the host requirements of %s are unknown: %s", version, error.message)
-            unreadable.add(version)
-        else:
-            profiles[version] = replace(deployment.host_profile, requirements=requirements)
-    return profiles, frozenset(unreadable)
+def _list_api_servers(nodes: Sequence[NodeObject]) -> list[Endpoint]:
+    # A new host is not to blame for an API server that is down.
+    ready = [node for node in nodes if not health.find_ready_problems(node)]
+    return [
+        Endpoint(CheckName.API, f"API server of {name}", address, API_PORT)
+        for name, address in _find_addresses(ready, roles.MASTER).items()
+    ]
 
 
-def _read_pillar(cluster: ClusterContext, minion_id: str | None = None) -> Mapping[str, Any]:
-    """Return the pillar of a minion, by default the master's own. It is empty if it has errors."""
-    try:
-        return read_master_pillar(cluster.opts, minion_id)
-    except SettingsError as error:
-        log.warning("the facts of the cluster are unknown: %s", error)
-        return {}
-
-
-def _describe_nodes(
-    cluster: ClusterContext, nodes: Sequence[NodeObject], declared_names: Collection[str]
-) -> dict[str, ExistingNode]:
-    macs = {}
-    workload_addresses = {}
-    for name, grains in cluster.minions().grains(map(get_name, nodes)):
-        interfaces = grains.get("hwaddr_interfaces")
-        if isinstance(interfaces, Mapping):
-            macs[name] = tuple(str(mac).lower() for mac in interfaces.values())
-        workload_addresses[name] = _get_workload_address(grains)
-    existing_nodes = {}
-    for node in nodes:
-        name = get_name(node)
-        status = node.get("status") or {}
-        addresses = tuple(
-            canonicalize(str(entry["address"]))
-            for entry in status.get("addresses") or ()
-            if entry.get("type") in IP_ADDRESS_TYPES
-        )
-        calico_addresses = tuple(list_calico_addresses(node))
-        existing_nodes[name] = ExistingNode(
-            name=name,
-            addresses=addresses,
-            machine_id=_get_node_info(node, "machineID"),
-            product_uuid=_get_node_info(node, "systemUUID"),
-            macs=macs.get(name, ()),
-            version=get_labels(node).get(VERSION_LABEL, ""),
-            deployed=health.is_deployed(node),
-            state=ConflictingNode.from_node(node, declared_names),
-            workload_address=workload_addresses.get(name) or next(iter(calico_addresses), ""),
-            calico_addresses=calico_addresses,
-        )
-    return existing_nodes
-
-
-def _get_workload_address(grains: Mapping[str, Any]) -> str:
-    """Return the workload-plane address that a node's deployment recorded, or an empty string."""
-    for profile in ALL_PROFILES:
-        if profile.planes:
-            grain, key = profile.planes.workload_address_grain
-            if isinstance(grains.get(grain), Mapping):
-                return str(grains[grain].get(key) or "")
-    return ""
-
-
-def _read_configuration(
-    cluster: ClusterContext, settings: Settings, cluster_pillar: Mapping[str, Any]
-) -> ClusterConfiguration:
-    """Prefer the copy in ``settings``: rendering the pillar takes seconds with many nodes."""
-    try:
-        config = settings.cluster or read_cluster_configuration(cluster.opts)
-    except SettingsError as error:
-        log.warning("the configuration of the cluster is unknown: %s", error)
-        config = ClusterConfiguration()
-    fallback = cluster_values.parse_description(cluster_pillar, "the bootstrap node")
-    return config.with_fallback(fallback)
-
-
-def _read_cluster_pillar(
-    cluster: ClusterContext, bootstrap_node: NodeObject | None
-) -> Mapping[str, Any]:
-    if bootstrap_node is None:
-        return {}
-    pillar = _read_pillar(cluster, get_name(bootstrap_node))
-    cluster_pillar = (pillar.get("metalk8s") or {}).get("cluster")
-    return cluster_pillar if isinstance(cluster_pillar, Mapping) else {}
-
-
-def _list_endpoints(
+def _list_artifact_stores(
     cluster: ClusterContext,
-    cluster_pillar: Mapping[str, Any],
+    description: Mapping[str, Any],
     nodes: Sequence[NodeObject],
     profiles: Iterable[HostProfile],
-) -> tuple[Endpoint, ...]:
-    # A new host is not to blame for an API server that is down.
-    ready_nodes = [node for node in nodes if not health.find_ready_problems(node)]
-    api_servers = [
-        Endpoint(CheckName.API, f"API server of {name}", address, API_PORT)
-        for name, address in _collect_role_addresses(ready_nodes, roles.MASTER).items()
-    ]
-    artifacts = _list_artifact_endpoints(cluster, cluster_pillar)
-    if not artifacts:
-        # The package repository runs on the bootstrap node, even if the Service is missing.
-        ports = [
-            profile.requirements.repository_port
-            for profile in profiles
-            if profile.requirements.repository_port
-        ]
-        for address in _collect_role_addresses(nodes, roles.BOOTSTRAP).values():
-            for port in dict.fromkeys(ports):
-                artifacts.append(Endpoint(CheckName.ARTIFACTS, "package repository", address, port))
-    return (*api_servers, *artifacts, *_list_master_endpoints(cluster, cluster_pillar, nodes))
-
-
-def _collect_role_addresses(nodes: Iterable[NodeObject], role: str) -> dict[str, str]:
-    """Return the internal IP addresses of the Nodes that have a role, by name."""
-    addresses = {}
-    for node in nodes:
-        if roles.has_role(node, role) and (address := get_internal_ip(node)):
-            addresses[get_name(node)] = address
-    return addresses
-
-
-def _list_artifact_endpoints(
-    cluster: ClusterContext, cluster_pillar: Mapping[str, Any]
 ) -> list[Endpoint]:
     """Locate the HTTP server from which hosts download the cluster's software."""
     url = read_extension_options(cluster.opts).get("artifacts")
-    if not url:
-        url = (cluster_pillar.get("artifacts") or {}).get("url")
-    if not url:
-        return _list_service_endpoints(cluster, CheckName.ARTIFACTS)
-    try:
-        parts = urlsplit(str(url))
-        host = parts.hostname
-        port = parts.port or DEFAULT_PORT_BY_SCHEME.get(parts.scheme)
-    except ValueError:
-        host = port = None
-    if not host or not port:
-        log.warning(
-            "the URL of the artifact store, %r, has no host or no known port, so it is not checked",
-            url,
-        )
-        return []
-    return [
-        Endpoint(CheckName.ARTIFACTS, DESCRIPTIONS[CheckName.ARTIFACTS], canonicalize(host), port)
-    ]
+    url = url or _get_mapping(description, "artifacts").get("url")
+    found = _parse_url(str(url)) if url else list(_query_service(cluster, CheckName.ARTIFACTS))
+    if not found:
+        # The package repository runs on the bootstrap node, even if its Service is missing.
+        ports = dict.fromkeys(profile.requirements.repository_port for profile in profiles)
+        hosts = _find_addresses(nodes, roles.BOOTSTRAP).values()
+        found = [(host, port) for host in hosts for port in ports if port]
+    return [Endpoint(CheckName.ARTIFACTS, "artifact store", host, port) for host, port in found]
 
 
-def _list_master_endpoints(
-    cluster: ClusterContext, cluster_pillar: Mapping[str, Any], nodes: Sequence[NodeObject]
+def _parse_url(url: str) -> list[tuple[str, int]]:
+    with suppress(ValueError):
+        parts = urlsplit(url)
+        if parts.hostname and (port := parts.port or DEFAULT_PORTS.get(parts.scheme)):
+            return [(canonicalize(parts.hostname), port)]
+    log.warning("the URL of the artifact store has no host or no known port, so it is not checked")
+    return []
+
+
+def _list_salt_masters(
+    cluster: ClusterContext, description: Mapping[str, Any], nodes: Sequence[NodeObject]
 ) -> list[Endpoint]:
-    """Return where a new minion will connect to the Salt master."""
     ports = [int(cluster.opts[key]) for key in ("publish_port", "ret_port")]
-    address = (cluster_pillar.get("bootstrap") or {}).get("address")
-    if not address:
-        service_endpoints = _list_service_endpoints(cluster, CheckName.SALT_MASTER)
-        # The Service also exposes salt-api, which minions do not use.
-        minion_endpoints = [endpoint for endpoint in service_endpoints if endpoint.port in ports]
-        if minion_endpoints:
-            return minion_endpoints
-        address = next(iter(_collect_role_addresses(nodes, roles.BOOTSTRAP).values()), None)
-    if not address:
-        return []
-    host = canonicalize(str(address))
-    return [
-        Endpoint(CheckName.SALT_MASTER, DESCRIPTIONS[CheckName.SALT_MASTER], host, port)
-        for port in ports
-    ]
+    address = _get_mapping(description, "bootstrap").get("address")
+    served = () if address else _query_service(cluster, CheckName.SALT_MASTER)
+    # The Service also exposes salt-api, which minions do not use.
+    found = [(host, port) for host, port in served if port in ports]
+    address = address or next(iter(_find_addresses(nodes, roles.BOOTSTRAP).values()), None)
+    if address and not found:
+        found = [(canonicalize(str(address)), port) for port in ports]
+    return [Endpoint(CheckName.SALT_MASTER, "Salt master", host, port) for host, port in found]
 
 
-def _list_service_endpoints(cluster: ClusterContext, check: CheckName) -> list[Endpoint]:
-    endpoints = []
+def _query_service(cluster: ClusterContext, check: CheckName) -> Iterator[tuple[str, int]]:
     # The cluster's Services do not depend on the version that a new node is declared with.
-    for profile in ALL_PROFILES:
-        service = profile.endpoint_services.get(check)
-        for each in cluster.kube.endpoint_slices(SYSTEM_NAMESPACE, service) if service else ():
+    for service in filter(None, (profile.endpoint_services.get(check) for profile in ALL_PROFILES)):
+        for each in cluster.kube.endpoint_slices(SYSTEM_NAMESPACE, service):
             ports = [int(entry["port"]) for entry in each.get("ports") or () if entry.get("port")]
-            for address in health.list_ready_addresses(each):
-                endpoints += [Endpoint(check, DESCRIPTIONS[check], address, port) for port in ports]
-    return endpoints
+            yield from (
+                (host, port) for host in health.list_ready_addresses(each) for port in ports
+            )

@@ -1,4 +1,4 @@
-"""Run the preflight checks that say whether a node's kubelet will work after a reboot.
+"""Check that a node's kubelet will work after a reboot.
 
 The facts come through the minion, so a node that is not declared needs no SSH settings.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 import base64
 import json
 import shlex
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import cast
 
@@ -40,17 +40,14 @@ FUNCTION = "cmd.run"
 
 
 class NextBootCheck:
+    """Collects the facts of the cluster once for all ``nodes``."""
+
     def __init__(
         self, cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeObject]
     ) -> None:
-        self._cluster = cluster
-        self._settings = settings
-        self._nodes = {
-            get_name(node): NodeSpec(
-                get_name(node), get_labels(node).get(VERSION_LABEL, ""), (), ()
-            )
-            for node in nodes
-        }
+        versions = {get_name(node): get_labels(node).get(VERSION_LABEL, "") for node in nodes}
+        self._nodes = {name: NodeSpec(name, version, (), ()) for name, version in versions.items()}
+        self._cluster, self._settings = cluster, settings
         facts = collect_cluster_facts(cluster, replace(settings, nodes=self._nodes))
         # No deployment follows that would turn swap off.
         profiles = {key: replace(each, disables_swap=False) for key, each in facts.profiles.items()}
@@ -58,61 +55,47 @@ class NextBootCheck:
 
     def run(self, name: str) -> tuple[list[Problem], list[Problem]]:
         """Return the failures and the unknowns. A warning about the next boot is a failure here."""
-        host = CheckContext(self._nodes[name], self._gather_facts(name), {}, 0.0, self._facts)
-        skipped = set(self._settings.get_skipped_checks(name))
+        node = self._nodes[name]
+        findings = list(self._check(CheckContext(node, self._gather(node), {}, 0.0, self._facts)))
+        return (
+            [each.as_problem for each in findings if each.severity != Severity.UNKNOWN],
+            [each.as_problem for each in findings if each.severity == Severity.UNKNOWN],
+        )
+
+    def _check(self, host: CheckContext) -> Iterator[Finding]:
+        skipped = set(self._settings.get_skipped_checks(host.name))
         if self._facts.accepts_swap:
             skipped.add(CheckName.SWAP)
-        findings = [
-            Finding.from_failure(name, check.value, failure)
-            for check in CHECKS
-            if check not in skipped and (failure := run_check(host, check.value))
-        ]
-        if CheckName.SERVICES not in skipped:
-            findings += _find_disabled_services(host)
-        return (
-            [each.as_problem for each in findings if each.severity is not Severity.UNKNOWN],
-            [each.as_problem for each in findings if each.severity is Severity.UNKNOWN],
-        )
+        for check in CHECKS:
+            if check not in skipped and (failure := run_check(host, check.value)):
+                yield Finding.from_failure(host.name, check.value, failure)
+        # On a new host, the deployment enables these. The check has reported a masked one.
+        for name in () if CheckName.SERVICES in skipped else ("kubelet", "salt-minion"):
+            state = (host.facts.get("services") or {}).get(name)
+            if state and state["enabled"] is False and not state.get("masked"):
+                found, hint = f"{name} is disabled", suggest_as_root(f"systemctl enable {name}")
+                yield Finding(
+                    host.name, "services", found, "enabled", hint, code="services-disabled"
+                )
 
-    def _gather_facts(self, name: str) -> HostFacts:
-        requirements = self._facts.get_profile(self._nodes[name]).requirements
+    def _gather(self, node: NodeSpec) -> HostFacts:
         request: FactsRequest = {
             "modules": system.MODULES,
-            "services": software.list_services_to_query(requirements),
+            "services": software.list_services_to_query(self._facts.get_profile(node).requirements),
             "seconds": self._settings.thresholds.probe_timeout_s,
-            "sources": read_source_overrides(self._cluster).get(name) or {},
+            "sources": read_source_overrides(self._cluster).get(node.name) or {},
         }
-        script = ["sh", "-c", build_python_launcher(sudo=False), "sh", json.dumps(request)]
+        command = shlex.join(["sh", "-c", build_python_launcher(False), "sh", json.dumps(request)])
         # Salt would replace the escape sequences in plain text.
         source = base64.b64encode(build_source(host_facts, None).encode()).decode()
-        options = {"__kwarg__": True, "python_shell": True, "stdin": source}
-        arguments = [f"base64 -d | {shlex.join(script)}", options]
         returns = self._cluster.minions().run_job(
-            [name],
+            [node.name],
             FUNCTION,
-            arguments,
+            [f"base64 -d | {command}", {"__kwarg__": True, "python_shell": True, "stdin": source}],
             parse=lambda output: parse_response(str(output), host_facts.MARK) or output,
         )
-        facts = returns.get(name, "its minion does not respond")
-        if not isinstance(facts, dict):
-            raise UnreachableError(
-                summarize_return(facts), code="host-inspection-failed", node=name
-            )
-        return cast("HostFacts", facts)
-
-
-def _find_disabled_services(host: CheckContext) -> list[Finding]:
-    """The check of a new host leaves this to the deployment."""
-    states = host.facts.get("services") or {}
-    return [
-        Finding(
-            host.name,
-            CheckName.SERVICES.value,
-            f"{name} is disabled",
-            "enabled",
-            suggest_as_root(f"systemctl enable {name}"),
-            code="services-disabled",
-        )
-        for name in ("kubelet", "salt-minion")
-        if name in states and states[name]["enabled"] is False and not states[name].get("masked")
-    ]
+        facts = returns.get(node.name, "its minion does not respond")
+        if isinstance(facts, dict):
+            return cast("HostFacts", facts)
+        message = summarize_return(facts)
+        raise UnreachableError(message, code="host-inspection-failed", node=node.name)

@@ -1,24 +1,21 @@
-"""Check that salt-ssh will work on a host, using a single SSH command."""
+"""Check with a single SSH command that salt-ssh will work on a host."""
 
 from __future__ import annotations
 
 import re
 import secrets
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, TypedDict
 
-from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.messages import Command, Hint
+from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.platform.ssh import process, thin
 from metalk8s_expand.platform.ssh.diagnosis import build_error
 from metalk8s_expand.platform.ssh.failures import SSHFailure, explain_missing_command
-from metalk8s_expand.platform.ssh.process import ProcessResult
 from metalk8s_expand.platform.ssh.target import Target
 
 if TYPE_CHECKING:
-    from metalk8s_expand.operations.preflight.findings import ReachableHostData
     from metalk8s_expand.platform.ssh.client import SshClient
 
 # The names under which salt-ssh looks for Python 3.
@@ -27,211 +24,109 @@ INTERPRETERS = "python3 /usr/libexec/platform-python python"
 # free space than this, it is certain to fail.
 MIN_FREE_MIB = {"/tmp": 1, "/var/tmp": 16}
 
-# The script is a single line without single quotes or "!", so that every login shell passes it to
-# sh unchanged. It starts Python only once unless sudo fails, and it sets these variables:
-#   p  the path of Python
-#   v  Python's output: its version, and the free MiB in each temporary directory
-#   s  Python's exit code
-#   u  empty if sudo worked, "none" if it is not installed, otherwise its exit code
-#   l  the exit code of listing the user's sudo rules
-#   c  the exit code of asking sudo whether it permits Python
-PRINT_VERSION = (
+# The script is one line without single quotes or "!", so that every login shell passes it to sh
+# unchanged. In it, $p is the path of Python, which prints its version and the free space.
+RUN_PYTHON = (
     '"$p" -ESc "import os, sys;'
     " free = lambda s: (s.f_bavail if os.getuid() else s.f_bfree) * s.f_frsize >> 20;"
     " stats = [(d, os.statvfs(d)) for d in sys.argv[1:] if os.path.isdir(d)];"
     # A file system without a size limit, such as ramfs, reports no blocks at all.
-    " space = [(d, free(s)) for d, s in stats if s.f_blocks];"
-    ' print((sys.version_info[:3], space))"'
+    ' print((sys.version_info[:3], [(d, free(s)) for d, s in stats if s.f_blocks]))"'
     f" {' '.join(MIN_FREE_MIB)}"
 )
 SUDO = "LC_ALL=C sudo -n"
-FIND_PYTHON = f"for n in {INTERPRETERS}; do p=$(command -v $n) && break; done"
-RUN_PYTHON = f"v=$({PRINT_VERSION}); s=$?"
-RUN_PYTHON_WITH_SUDO = (
-    f"v=$({SUDO} -- {PRINT_VERSION}); s=$?;"
-    f" if [ $s -gt 0 ]; then u=$s; {RUN_PYTHON};"
-    " command -v sudo >/dev/null || u=none;"
-    f" {SUDO} -l >/dev/null 2>&1; l=$?;"
-    f' {SUDO} -l -- "$p" >/dev/null 2>&1; c=$?; fi'
+# sudo asks for a password even for a command that it would refuse.
+EXPLAIN_SUDO = (
+    "command -v sudo >/dev/null || echo sudo is not installed >&2;"
+    f' {SUDO} -l >/dev/null 2>&1 && {{ {SUDO} -l -- "$p" >/dev/null 2>&1'
+    " || echo sudoers only permits other commands >&2; }"
+)
+# The exit code of sudo and sudo-rs does not say why they failed. The first match applies.
+SUDO_CAUSES = (
+    ("sudo is not installed", "no-sudo"),
+    ("must have a tty", "sudo-requires-tty"),
+    ("only permits other commands", "sudo-refused"),
+    ("password|interactive authentication", "sudo-needs-password"),
+    ("", "sudo-refused"),
 )
 
-# sudo's exit code does not say why it failed. With LC_ALL=C, sudo and sudo-rs print one of these
-# messages. The option requiretty is enforced before anything else.
-REQUIRES_TTY = re.compile(r"must have a tty", re.IGNORECASE)
-REQUIRES_PASSWORD = re.compile(r"password|interactive authentication", re.IGNORECASE)
 
-
-@dataclass(frozen=True)
-class _ScriptOutput:
-    """The parsed output of the shell script that tests Python and sudo on a host."""
-
-    # Text on stdout that the script did not print, such as a banner from the login shell.
-    noise: str
-    # The path of Python, or empty if there is none.
+class ReachableHostData(TypedDict):
+    seconds: float
+    # The version and the path of the host's Python.
+    python: str
     interpreter: str
-    python_exit_code: str
-    python_version: tuple[int, ...]
-    # The free space in each temporary directory.
-    free_mib: dict[str, int]
-    # Empty if sudo worked or was not used, "none" if it is not installed, else its exit code.
-    sudo_status: str
-    can_list_sudo_rules: bool
-    sudo_permits_python: bool
-    stderr: str
 
 
 def check_ssh(
     client: SshClient, hosts: Sequence[Target], timeout: float, max_parallel: int = 32
-) -> dict[str, ReachableHostData | ExpandError]:
+) -> dict[str, ReachableHostData | UnreachableError]:
     """Test the login, Python and sudo of each host in parallel, with ``timeout`` for each."""
-
-    def check_host(target: Target) -> ReachableHostData:
-        marker = secrets.token_hex(8)
-        # The script looks for Python as the login user and runs sudo itself.
-        result = client.run(
-            replace(target, sudo=False),
-            ["/bin/sh", "-c", build_script(target.sudo, marker)],
-            timeout=timeout,
-        )
-        return _evaluate_result(target, result, marker)
-
-    return dict(process.run_on_all(hosts, check_host, max_parallel))
+    return process.run_on_all(hosts, lambda host: _check_host(client, host, timeout), max_parallel)
 
 
 def build_script(sudo: bool, marker: str) -> str:
     """``marker`` tells the script's output apart from anything that the login shell prints."""
-    run_python = RUN_PYTHON_WITH_SUDO if sudo else RUN_PYTHON
-    statements = [
-        f"echo {marker} begin",
-        "p=; s=; u=; l=; c=",
-        FIND_PYTHON,
-        f'if [ -n "$p" ]; then {run_python}; fi',
-        f'echo "{marker} end [$p] [$s] [$u] [$l] [$c] [$v]"',
-    ]
-    return "; ".join(statements)
-
-
-def build_noise_failure(target: Target, noise: str) -> SSHFailure:
-    return SSHFailure(
-        "shell-noise", f"the login shell of {target.user} prints on stdout: {noise[:200]!r}"
+    run = f"v=$({RUN_PYTHON}) || v="
+    if sudo:
+        run = f"v=$({SUDO} -- {RUN_PYTHON}) || {{ u=1; {EXPLAIN_SUDO}; {run}; }}"
+    return (
+        # The first line tells a command that hangs from a login that does.
+        f"echo {marker} begin; p=; u=; v=;"
+        f" for n in {INTERPRETERS}; do p=$(command -v $n) && break; done;"
+        f' if [ -n "$p" ]; then {run}; fi; echo "{marker} end [$p] [$u] [$v]"'
     )
 
 
-def _evaluate_result(target: Target, result: ProcessResult, marker: str) -> ReachableHostData:
-    """Return the host's details, or raise an error with every reason why salt-ssh would fail."""
-    output = _parse_output(result, marker)
-    if output is None:
-        printed = " ".join((result.stdout + result.stderr).split()) or "nothing"
-        detail = (
-            f"the shell exited with {result.returncode} and did not run the command; "
-            f"it printed: {sanitize(printed, 500)}"
+def describe_noise(target: Target, noise: str) -> SSHFailure:
+    message = f"the login shell of {target.user} prints on stdout: {sanitize(noise, 200)}"
+    return SSHFailure("shell-noise", message)
+
+
+def _check_host(client: SshClient, target: Target, timeout: float) -> ReachableHostData:
+    marker = secrets.token_hex(8)
+    # As in salt-ssh, the login user looks for Python, and only Python runs under sudo.
+    command = ["/bin/sh", "-c", build_script(target.sudo, marker)]
+    result = client.run(replace(target, sudo=False), command, timeout=timeout)
+    match = re.search(rf"{marker} end \[([^]\n]*)\] \[(1?)\] \[(.*?)\]\n", result.stdout, re.DOTALL)
+    if match is None:
+        output = (result.stdout + result.stderr).strip() or "nothing"
+        message = (
+            f"the shell exited with {result.returncode} and did not run the command;"
+            f" it printed: {sanitize(output, 500)}"
         )
-        raise build_error(target, explain_missing_command(detail, printed))
-    # The most fundamental problem comes first.
-    found = (_find_python_failure(target, output), _find_sudo_failure(target, output))
-    failures = [*filter(None, found), *_find_space_failures(output)]
-    if output.noise:
-        failures.append(build_noise_failure(target, output.noise))
+        raise build_error(target, explain_missing_command(message, output))
+    interpreter, has_sudo_failed, output = sanitize(match[1]), match[2], match[3]
+    version = ".".join(re.findall(r"[0-9]{1,9}", output.partition(")")[0]))
+    stderr = result.stderr.strip()
+
+    # The most fundamental failure comes first, and becomes the error's cause.
+    failures = list(_check_python(target, interpreter, version, stderr))
+    if has_sudo_failed and version:
+        cause = next(cause for pattern, cause in SUDO_CAUSES if re.search(pattern, stderr, re.I))
+        message = f"{target.user} cannot run {interpreter} with sudo: {sanitize(stderr, 300)}"
+        failures.append(SSHFailure(cause, message))
+    for directory, free in re.findall(r"'(/tmp|/var/tmp)', ([0-9]{1,18})", output):
+        if int(free) < MIN_FREE_MIB[directory]:
+            message = f"{directory} has {free} MiB free, which is too little for salt-ssh"
+            values = {"directory": directory}
+            failures.append(SSHFailure("no-temporary-space", message, values=values))
+    if noise := result.stdout.replace(match[0], "").replace(f"{marker} begin\n", "").strip():
+        failures.append(describe_noise(target, noise))
     if failures:
         raise build_error(target, *failures)
-    host: ReachableHostData = {
-        "seconds": round(result.elapsed, 3),
-        "python": ".".join(map(str, output.python_version)),
-        "interpreter": output.interpreter,
-    }
-    if target.pre_flight and (problem := _describe_outdated_python(output)):
-        remedy = f"{target.pre_flight} of the master installs one when salt-ssh connects"
-        host["note"] = f"{problem}; {remedy}"
-    return host
+    return {"seconds": round(result.elapsed, 3), "python": version, "interpreter": interpreter}
 
 
-def _parse_output(result: ProcessResult, marker: str) -> _ScriptOutput | None:
-    variables = " ".join(rf"\[(?P<{name}>.*?)\]" for name in ("p", "s", "u", "l", "c", "v"))
-    pattern = (
-        rf"(?P<before>.*){marker} begin\n(?P<between>.*){marker} end {variables}\n(?P<after>.*)"
-    )
-    match = re.search(pattern, result.stdout, re.DOTALL)
-    if match is None:
-        return None
-    version, _, space = match["v"].partition(")")
-    return _ScriptOutput(
-        noise=(match["before"] + match["between"] + match["after"]).strip(),
-        interpreter=match["p"],
-        python_exit_code=match["s"],
-        python_version=tuple(int(number) for number in re.findall(r"[0-9]{1,9}", version)),
-        free_mib={path: int(mib) for path, mib in re.findall(r"'(\S+)', ([0-9]{1,18})", space)},
-        sudo_status=match["u"],
-        can_list_sudo_rules=match["l"] == "0",
-        sudo_permits_python=match["c"] == "0",
-        stderr=result.stderr.strip(),
-    )
-
-
-def _find_python_failure(target: Target, output: _ScriptOutput) -> SSHFailure | None:
-    if not output.interpreter:
-        return SSHFailure("no-python", f"no Python is installed: none of {INTERPRETERS} exists")
-    if output.python_exit_code != "0" or not output.python_version:
-        return SSHFailure(
-            "no-python",
-            f"{output.interpreter} does not run, it exited with {output.python_exit_code}: "
-            f"{sanitize(output.stderr, 300)}",
-            Hint(
-                "repair or reinstall Python on the host; test it there: ",
-                Command("{interpreter} --version"),
-            ),
-            {"interpreter": output.interpreter},
-        )
-    if not target.pre_flight and (problem := _describe_outdated_python(output)):
-        return SSHFailure("python-too-old", problem)
-    return None
-
-
-def _find_space_failures(output: _ScriptOutput) -> list[SSHFailure]:
-    failures = []
-    for directory, minimum in MIN_FREE_MIB.items():
-        free = output.free_mib.get(directory, minimum)
-        if free < minimum:
-            message = f"{directory} has {free} MiB free, which is too little for salt-ssh"
-            failures.append(
-                SSHFailure("no-temporary-space", message, values={"directory": directory})
-            )
-    return failures
-
-
-def _describe_outdated_python(output: _ScriptOutput) -> str | None:
-    unsupported = thin.find_unsupported_libraries(output.python_version)
-    if not unsupported:
-        return None
-    actual = ".".join(map(str, output.python_version))
-    minimum = ".".join(map(str, thin.find_minimum_python()))
-    libraries = ", ".join(map(str, unsupported))
-    return (
-        f"{output.interpreter} is Python {actual}, "
-        f"but salt-ssh needs {minimum} or newer for {libraries}"
-    )
-
-
-def _find_sudo_failure(target: Target, output: _ScriptOutput) -> SSHFailure | None:
-    if not output.sudo_status:
-        return None
-    if output.sudo_status == "none":
-        return SSHFailure("no-sudo", "sudo is not installed")
-    stderr = sanitize(output.stderr, 300)
-    if REQUIRES_TTY.search(output.stderr):
-        return SSHFailure(
-            "sudo-requires-tty", f"sudo refuses {target.user} without a terminal: {stderr}"
-        )
-    if output.can_list_sudo_rules and not output.sudo_permits_python:
-        return SSHFailure(
-            "sudo-refused",
-            f"sudo permits {target.user} to run other commands, but not {output.interpreter}: "
-            f"{stderr}",
-        )
-    if output.sudo_permits_python or REQUIRES_PASSWORD.search(output.stderr):
-        caveat = " (it asks for the password before it checks whether sudoers contains the user)"
-        if output.sudo_permits_python:
-            caveat = ""
-        return SSHFailure(
-            "sudo-needs-password", f"sudo requires a password from {target.user}{caveat}: {stderr}"
-        )
-    return SSHFailure("sudo-refused", f"sudo refuses {target.user}: {stderr}")
+def _check_python(target: Target, path: str, version: str, stderr: str) -> Iterator[SSHFailure]:
+    if not path:
+        yield SSHFailure("no-python", f"no Python is installed: none of {INTERPRETERS} exists")
+    elif not version:
+        yield SSHFailure("no-python", f"{path} does not run: {sanitize(stderr, 300)}")
+    # The master's pre-flight script installs a newer Python when salt-ssh connects.
+    elif not target.pre_flight and thin.find_unsupported_libraries(
+        tuple(map(int, version.split(".")))
+    ):
+        minimum = ".".join(map(str, thin.find_minimum_python()))
+        message = f"{path} is Python {version}, but salt-ssh needs {minimum} or newer"
+        yield SSHFailure("python-too-old", message)

@@ -1,7 +1,6 @@
 """Try on a host what its deployment will do: copy a file, resolve packages and run its checks.
 
-Both depend on the host's facts, and leave nothing behind. A trial that does not apply returns
-None.
+A trial leaves nothing behind, and returns None if it does not apply to the host.
 """
 
 from __future__ import annotations
@@ -9,6 +8,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
@@ -29,21 +29,20 @@ from metalk8s_expand.platform.parsing.addresses import format_url, join_host_por
 from metalk8s_expand.platform.remote import resolve_packages
 from metalk8s_expand.platform.ssh.target import Target
 
-# dnf downloads and indexes the metadata of all repositories, which can exceed 100 MB.
-DNF_TIMEOUT_S = 180
-
-# This is not a ``CheckName``: the deployment does not let other hosts skip these checks either.
-CHECK = "deployment"
-
-
 if TYPE_CHECKING:
     from metalk8s_expand.platform.ssh.client import SshClient
+
+# dnf downloads and indexes the metadata of all repositories, which can exceed 100 MB.
+DNF_TIMEOUT_S = 180
+# This is not a ``CheckName``: the deployment does not let other hosts skip these checks either.
+CHECK = "deployment"
+# The Python that the master's pre-flight script installs. An indented command may not apply.
+PRE_FLIGHT_PACKAGE = re.compile(r"^(?:\$\w+ )?(?:yum|dnf) [\w -]* (python3[\d.]*)(?!\S)", re.M)
 
 
 def try_copy(
     client: SshClient, target: Target, host: CheckContext, timeout: float
 ) -> CopyResult | None:
-    """Copy a file to the host, if salt-ssh will."""
     if not host.needs_salt_ssh:
         return None
     try:
@@ -55,71 +54,68 @@ def try_copy(
 def try_dnf(
     client: SshClient, target: Target, host: CheckContext, timeout: float
 ) -> DnfResult | None:
-    """Let dnf resolve the packages of the node's saltenv, unless a preparation installed them."""
     if not host.profile.installs_packages or (host.preparation and host.has_software):
         return None
-    requirements = host.profile.requirements
-    package_set = requirements.package_sets.get(host.major_release)
-    if not package_set or host.distribution not in requirements.systems:
-        return {"outcome": "unknown", "output": "the saltenv lists no packages for this system"}
-    if host.facts.get("uid") != 0:
-        return {"outcome": "unknown", "output": "dnf needs root privileges"}
-    connections = host.facts.get("connections") or {}
-    reached_urls = [
-        format_url("http", endpoint.host, endpoint.port)
-        for endpoint in host.cluster.select_endpoints(CheckName.ARTIFACTS)
-        if connections.get(join_host_port(endpoint.host, endpoint.port)) == ""
-    ]
-    if not reached_urls:
-        return {"outcome": "unknown", "output": "the host reaches no repository of the cluster"}
-    request = {
-        "url": f"{reached_urls[0]}/{package_set.path}",
-        "packages": {**dict.fromkeys(_list_pre_flight_packages(host), ""), **package_set.versions},
-        # Like the deployment, keep dnf from choosing a conflicting package as a dependency.
-        "excluded": [
-            name for name, versions in (requirements.packages or {}).items() if not versions
-        ],
-        # The locks of an earlier deployment or preparation are wiped or replaced.
-        "keeps_locks": not host.has_own_minion,
-        "seconds": DNF_TIMEOUT_S,
-    }
     try:
-        result = client.run_script(
-            target, resolve_packages, json.dumps(request), timeout + DNF_TIMEOUT_S
-        )
+        request = json.dumps(_build_dnf_request(host))
+        result = client.run_script(target, resolve_packages, request, timeout + DNF_TIMEOUT_S)
         return cast("DnfResult", result.require(DNF_SCHEMA))
+    except resolve_packages.Inconclusive as error:
+        return {"outcome": "unknown", "output": str(error)}
     except UnreachableError as error:
         return {"outcome": "unknown", "output": error.message}
 
 
-def _list_pre_flight_packages(host: CheckContext) -> list[str]:
-    """Return the Python that the master's pre-flight script installs before salt-ssh starts."""
-    if not host.needs_salt_ssh or not host.cluster.pre_flight:
-        return []
-    try:
-        script = Path(host.cluster.pre_flight).read_text(encoding="utf-8", errors="replace")
-    except OSError:
-        return []
-    # An indented command may not apply to this host.
-    return re.findall(r"^(?:\$\w+ )?(?:yum|dnf) [\w -]* (python3[\d.]*)(?!\S)", script, re.M)
+def _build_dnf_request(host: CheckContext) -> dict[str, object]:
+    requirements = host.profile.requirements
+    package_set = requirements.package_sets.get(host.major_release)
+    connections = host.facts.get("connections") or {}
+    urls = [
+        format_url("http", endpoint.host, endpoint.port)
+        for endpoint in host.cluster.select_endpoints(CheckName.ARTIFACTS)
+        if connections.get(join_host_port(endpoint.host, endpoint.port)) == ""
+    ]
+    if not package_set or host.distribution not in requirements.systems:
+        raise resolve_packages.Inconclusive("the saltenv lists no packages for this system")
+    if host.facts.get("uid") != 0:
+        raise resolve_packages.Inconclusive("dnf needs root privileges")
+    if not urls:
+        raise resolve_packages.Inconclusive("the host reaches no repository of the cluster")
+    script = ""
+    if host.needs_salt_ssh and host.cluster.pre_flight:
+        with suppress(OSError):
+            script = Path(host.cluster.pre_flight).read_text(encoding="utf-8", errors="replace")
+    conflicts = requirements.packages or {}
+    return {
+        "url": f"{urls[0]}/{package_set.path}",
+        "packages": {
+            **dict.fromkeys(PRE_FLIGHT_PACKAGE.findall(script), ""),
+            **package_set.versions,
+        },
+        # Like the deployment, keep dnf from choosing a conflicting package as a dependency.
+        "excluded": [name for name, versions in conflicts.items() if not versions],
+        # The locks of an earlier deployment or preparation are wiped or replaced.
+        "keeps_locks": not host.has_own_minion,
+        "seconds": DNF_TIMEOUT_S,
+    }
 
 
 def run_deployment_checks(
     cluster: ClusterContext, nodes: Iterable[NodeSpec], preparations: Mapping[str, Preparation]
 ) -> list[Finding]:
-    """Return an error for each prepared host that fails.
-
-    The others are checked during their preparation, or when a run brings their minion back.
-    """
-    nodes_by_version: dict[str, list[NodeSpec]] = {}
-    for node in nodes:
-        is_prepared = node.name in preparations and not preparations[node.name].explain_gap(node)
-        if is_prepared and cluster.keys().is_accepted(node.name):
-            nodes_by_version.setdefault(node.version, []).append(node)
+    """These need a prepared host with an accepted minion. The others get them later in a run."""
+    prepared = [
+        node
+        for node in nodes
+        if node.name in preparations
+        and not preparations[node.name].explain_gap(node)
+        and cluster.keys().is_accepted(node.name)
+    ]
     failures: dict[str, str] = {}
-    for version, prepared in nodes_by_version.items():
+    for version in dict.fromkeys(node.version for node in prepared):
+        hosts = [node for node in prepared if node.version == version]
         installer = resolve_deployment(cluster, version).installer
-        failures.update(installer.check_prepared_hosts(cluster, prepared))
+        failures.update(installer.check_prepared_hosts(cluster, hosts))
     wanted = "a host that passes the deployment's own checks"
     hint = "undo what has changed on the host since it was prepared"
     return [Finding(name, CHECK, failure, wanted, hint) for name, failure in failures.items()]

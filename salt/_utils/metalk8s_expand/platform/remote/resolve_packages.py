@@ -1,9 +1,7 @@
 """Let dnf resolve the deployment's packages on this host, without installing them.
 
-dnf uses the host's configuration, plus the cluster's repositories. Its cache, state and logs go to
-a temporary directory. The script runs on Python 3.6 with only the standard library. Its argument is
-built in ``preflight/trials.py``, and ``DnfResult`` in ``preflight/checks/context.py`` is its
-output.
+dnf uses the host's configuration and the cluster's repositories, but writes only to a temporary
+directory. ``preflight/trials.py`` builds the request, and the response is a ``DnfResult``.
 """
 
 import sys
@@ -21,8 +19,8 @@ import subprocess
 import tempfile
 import time
 import urllib.request
-from contextlib import suppress
-from typing import Any, Dict, List, Sequence, Tuple
+from pathlib import Path
+from typing import Any, Dict, List, NamedTuple, Sequence, Tuple
 
 MARK = "metalk8s-expand-dnf:"
 # The deployment needs the same space for dnf's own cache.
@@ -32,89 +30,60 @@ LISTING_TIMEOUT_S = 10
 MAX_LISTING_BYTES = 1 << 16
 MAX_OUTPUT_LENGTH = 1200
 # The IDs of the cluster's repositories start with this.
-CLUSTER_PREFIX = "metalk8s-"
+PREFIX = "metalk8s-"
 USUAL_REPOSITORIES = ("docker-ce", "epel", "kubernetes", "saltstack", "scality")
 # As in the deployment, except that no package is installed, so none needs a key.
 REPOSITORY_OPTIONS = ("priority=1", "proxy=_none_", "skip_if_unavailable=0", "gpgcheck=0")
-# With --assumeno, dnf prints this once it has resolved the transaction.
-DECLINED = "Operation aborted."
-# It prints this for those that fail but have skip_if_unavailable.
-SKIPPED_REPOSITORIES = "Ignoring repositories"
-NO_MODULE_METADATA = "No available modular metadata"
+RESOLVE = ("install", "--assumeno", "--cacheonly")
 
 
 class Inconclusive(Exception):
     """The attempt failed for a reason that need not affect the deployment."""
 
 
-def download(url: str) -> str:
-    """Return the start of a document, or "" if the server denies having it."""
-    # Like the deployment, bypass any proxy.
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    try:
-        with opener.open(url, timeout=LISTING_TIMEOUT_S) as response:
-            return str(response.read(MAX_LISTING_BYTES), "utf-8", "replace")
-    except Exception as error:
-        if getattr(error, "code", None) in (403, 404):
-            return ""
-        raise Inconclusive(f"cannot read {url}: {error}") from error
+class DnfRun(NamedTuple):
+    has_passed: bool
+    complaints: str
+    stdout: str
 
 
-def list_repositories(url: str) -> Tuple[List[str], bool]:
-    """Return the cluster's repositories, and whether the list is known to be complete."""
-    names = re.findall(rf'href="({CLUSTER_PREFIX}[\w.-]+)/"', download(url + "/"))
-    if names:
-        return names, True
-    # MetalK8s has no directory index since 133.0.19 and 134.0.6.
-    # The URL ends with the system's major release.
-    usual = [f"{CLUSTER_PREFIX}{name}-el{os.path.basename(url)}" for name in USUAL_REPOSITORIES]
-    names = [name for name in usual if download(f"{url}/{name}/repodata/repomd.xml")]
-    if not names:
-        raise Inconclusive(f"found no repositories at {url}")
-    return names, False
+class Dnf:
+    """Runs dnf with the cluster's repositories, inside ``directory`` and the request's time."""
+
+    def __init__(self, request: Dict[str, Any], directory: str) -> None:
+        self.deadline = time.monotonic() + request["seconds"]
+        self.directory = directory
+        repositories, self.knows_all_repositories = list_repositories(request["url"])
+        paths = ("cachedir", "system_cachedir", "persistdir", "logdir")
+        settings = [f"{key}={directory}" for key in paths] + ["strict=1", "tsflags=test"]
+        # The later directory overrides the location of the version locks.
+        settings.append(f"pluginconfpath={PLUGIN_CONFIGURATION},{directory}")
+        settings += [f"{name}.{option}" for name in repositories for option in REPOSITORY_OPTIONS]
+        self.options = [
+            # The deployment overwrites the repositories that an earlier one has left.
+            f"--disablerepo={PREFIX}*",
+            *(f"--exclude={name}" for name in request["excluded"]),
+            *(f"--repofrompath={name},{request['url']}/{name}" for name in repositories),
+            *(f"--setopt={setting}" for setting in settings),
+        ]
+        self.set_locks([])
+
+    def set_locks(self, locks: Sequence[str]) -> None:
+        path = Path(self.directory, "versionlock.list")
+        path.write_text("".join(locks), encoding="utf-8")
+        path.with_suffix(".conf").write_text(f"[main]\nenabled=1\nlocklist={path}\n")
+
+    def run(self, command: Sequence[str], packages: Sequence[str] = ()) -> DnfRun:
+        status, stdout, stderr = execute(["dnf", *command, *self.options, *packages], self.deadline)
+        # Only stdout says that a package is filtered out, rather than missing.
+        complaints = "\n".join([*re.findall(r"^(?:All matches|No match) .*", stdout, re.M), stderr])
+        if status not in (0, 1) or "No space left on device" in complaints:
+            raise Inconclusive(f"dnf exited with {status}: {complaints}")
+        # With --assumeno, dnf aborts once it has resolved the transaction.
+        return DnfRun(status == 0 or "Operation aborted." in stderr, complaints, stdout)
 
 
-def build_options(
-    request: Dict[str, Any], repositories: Sequence[str], directory: str
-) -> List[str]:
-    """Return the options that add the cluster's repositories and keep dnf in ``directory``."""
-    settings = [
-        f"{key}={directory}" for key in ("cachedir", "system_cachedir", "persistdir", "logdir")
-    ]
-    # The later directory overrides the location of the version locks.
-    settings += [f"pluginconfpath={PLUGIN_CONFIGURATION},{directory}", "strict=1", "tsflags=test"]
-    # The deployment overwrites the repositories that an earlier one has left.
-    options = [f"--disablerepo={CLUSTER_PREFIX}*"]
-    options += [f"--exclude={name}" for name in request["excluded"]]
-    for name in repositories:
-        options.append(f"--repofrompath={name},{request['url']}/{name}")
-        settings += [f"{name}.{option}" for option in REPOSITORY_OPTIONS]
-    return options + [f"--setopt={setting}" for setting in settings]
-
-
-def read_version_locks(request: Dict[str, Any]) -> List[str]:
-    """Return the host's version locks, except those that the deployment replaces."""
-    pinned = [name for name, version in request["packages"].items() if version]
-    locks = []
-    if request["keeps_locks"]:
-        source = os.path.join(PLUGIN_CONFIGURATION, "versionlock.list")
-        with suppress(FileNotFoundError), open(source, encoding="utf-8") as stream:
-            # A lock is NAME-EPOCH:VERSION-RELEASE.*, or EPOCH:NAME-VERSION-RELEASE.* from yum.
-            for line in stream:
-                if re.sub(r"^\d+:", "", line.strip()).rsplit("-", 2)[0] not in pinned:
-                    locks.append(line)
-    return locks
-
-
-def write_version_locks(locks: Sequence[str], directory: str) -> None:
-    path = os.path.join(directory, "versionlock.list")
-    with open(path, "w", encoding="utf-8") as stream:
-        stream.writelines(locks)
-    with open(os.path.join(directory, "versionlock.conf"), "w", encoding="utf-8") as stream:
-        stream.write(f"[main]\nenabled=1\nlocklist={path}\n")
-
-
-def run(command: Sequence[str], deadline: float) -> Tuple[int, str, str]:
+def execute(command: Sequence[str], deadline: float) -> Tuple[int, str, str]:
     try:
         result = subprocess.run(
             command,
@@ -132,102 +101,115 @@ def run(command: Sequence[str], deadline: float) -> Tuple[int, str, str]:
     return result.returncode, result.stdout, result.stderr
 
 
-def run_dnf(arguments: Sequence[str], deadline: float) -> Tuple[bool, str, str]:
-    """Return whether dnf has succeeded, what it has complained about, and its stdout."""
-    status, stdout, errors = run(["dnf", *arguments], deadline)
-    # Only stdout says that a package is filtered out, rather than missing.
-    output = "\n".join([*re.findall(r"^(?:All matches|No match) .*", stdout, re.M), errors])
-    if status not in (0, 1) or "No space left on device" in output:
-        raise Inconclusive(f"dnf exited with {status}: {output}")
-    return status == 0 or DECLINED in errors, output, stdout
+def download(url: str) -> str:
+    """Return the start of a document, or "" if the server denies having it."""
+    # Like the deployment, bypass any proxy.
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    try:
+        with opener.open(url, timeout=LISTING_TIMEOUT_S) as response:
+            return str(response.read(MAX_LISTING_BYTES), "utf-8", "replace")
+    except Exception as error:
+        if getattr(error, "code", None) in (403, 404):
+            return ""
+        raise Inconclusive(f"cannot read {url}: {error}") from error
 
 
-def list_installed(deadline: float) -> List[str]:
-    status, names, errors = run(["rpm", "--query", "--all", "--queryformat=%{NAME} "], deadline)
-    if status != 0:
-        raise Inconclusive(f"rpm exited with {status}: {errors}")
-    return names.split()
+def list_repositories(url: str) -> Tuple[List[str], bool]:
+    """Return the cluster's repositories, and whether the list is known to be complete."""
+    listed = re.findall(rf'href="({PREFIX}[\w.-]+)/"', download(url + "/"))
+    # MetalK8s has no directory index since 133.0.19 and 134.0.6. The URL ends with the OS release.
+    usual = [f"{PREFIX}{name}-el{os.path.basename(url)}" for name in USUAL_REPOSITORIES]
+    names = listed or [name for name in usual if download(f"{url}/{name}/repodata/repomd.xml")]
+    if not names:
+        raise Inconclusive(f"found no repositories at {url}")
+    return names, bool(listed)
 
 
-def check_module_metadata(transaction: str, options: Sequence[str], deadline: float) -> str:
-    """Return dnf's complaint if it would reject a modular package of the transaction, or ""."""
-    rows = re.findall(r"^ (\S+)\s+\S+\s+(\S+\.module[+_]\S+)", transaction, re.M)
-    if not rows or "Enabling module streams" in transaction:
-        return ""
-    # dnf only notices once it has a package's header. Without --nogpgcheck, it would import keys.
-    packages = [f"{name}-{version}" for name, version in rows]
-    has_passed, output, _ = run_dnf(
-        ["install", "--assumeyes", "--nogpgcheck", *options, *packages], deadline
-    )
-    if not has_passed and NO_MODULE_METADATA not in output:
-        raise Inconclusive(output)
-    return "" if has_passed else output
-
-
-def resolve(request: Dict[str, Any], directory: str) -> Tuple[str, str]:
+def resolve(request: Dict[str, Any], dnf: Dnf) -> Tuple[str, str]:
     """Return the outcome, and dnf's reason for it.
 
     Like the deployment, this first tries all packages without version locks. The locks then apply
     to the packages that it installs: the missing ones, and those with an exact version.
     """
-    deadline = time.monotonic() + request["seconds"]
-    repositories, is_complete = list_repositories(request["url"])
-    options = build_options(request, repositories, directory)
-    write_version_locks([], directory)
     # This is a step of its own, because dnf asks before it adds a repository's key to its cache.
-    has_metadata, warnings, _ = run_dnf(["makecache", "--assumeyes", *options], deadline)
-    if not has_metadata:
-        return "failed", warnings
+    metadata = dnf.run(["makecache", "--assumeyes"])
+    if not metadata.has_passed:
+        return "failed", metadata.complaints
     versions = request["packages"]
     packages = [f"{name}-{version}" if version else name for name, version in versions.items()]
-    install = ["install", "--assumeno", "--cacheonly", *options]
-    is_resolved, output, transaction = run_dnf([*install, *packages], deadline)
-    if not is_resolved:
-        unmatched = set(re.findall(r"No match for argument: (\S+)", output))
-        if not is_complete and unmatched.difference(versions):
+    result = dnf.run(RESOLVE, packages)
+    if not result.has_passed:
+        unmatched = set(re.findall(r"No match for argument: (\S+)", result.complaints))
+        if not dnf.knows_all_repositories and unmatched.difference(versions):
             # A package with an exact version is the cluster's, from a repository with a new name.
-            raise Inconclusive(output)
-        if SKIPPED_REPOSITORIES in warnings:
-            return "failed", warnings + output
-        loaded = [name for name in os.listdir(directory) if name.endswith(".solv")]
-        if all(name.startswith((CLUSTER_PREFIX, "@System")) for name in loaded):
-            return "no-repositories", output
-        return "failed", output
-    locks = read_version_locks(request)
+            raise Inconclusive(result.complaints)
+        if "Ignoring repositories" in metadata.complaints:
+            return "failed", metadata.complaints + result.complaints
+        loaded = [path.name for path in Path(dnf.directory).glob("*.solv")]
+        has_own = any(not name.startswith((PREFIX, "@System")) for name in loaded)
+        return "failed" if has_own else "no-repositories", result.complaints
+    locks = read_kept_locks(versions) if request["keeps_locks"] else []
     if locks:
-        write_version_locks(locks, directory)
-        installed = list_installed(deadline)
+        dnf.set_locks(locks)
+        installed = list_installed(dnf.deadline)
         needed = [package for package in packages if package not in installed]
-        if needed:
-            is_resolved, output, transaction = run_dnf([*install, *needed], deadline)
-        if not is_resolved:
-            return "locked", output
-    output = check_module_metadata(transaction, options, deadline)
-    return "failed" if output else "resolved", output
+        result = dnf.run(RESOLVE, needed) if needed else result
+        if not result.has_passed:
+            return "locked", result.complaints
+    return check_modules(dnf, result.stdout)
+
+
+def read_kept_locks(versions: Dict[str, str]) -> List[str]:
+    """The deployment replaces the locks of the packages whose version it sets."""
+    path = Path(PLUGIN_CONFIGURATION, "versionlock.list")
+    lines = path.read_text(encoding="utf-8").splitlines(keepends=True) if path.exists() else []
+    # A lock is NAME-EPOCH:VERSION-RELEASE.*, or EPOCH:NAME-VERSION-RELEASE.* from yum.
+    names = [re.sub(r"^\d+:", "", line.strip()).rsplit("-", 2)[0] for line in lines]
+    return [lines[index] for index, name in enumerate(names) if not versions.get(name)]
+
+
+def list_installed(deadline: float) -> List[str]:
+    status, names, errors = execute(["rpm", "--query", "--all", "--queryformat=%{NAME} "], deadline)
+    if status != 0:
+        raise Inconclusive(f"rpm exited with {status}: {errors}")
+    return names.split()
+
+
+def check_modules(dnf: Dnf, transaction: str) -> Tuple[str, str]:
+    """dnf only notices that a modular package lacks its metadata once it has its header."""
+    rows = re.findall(r"^ (\S+)\s+\S+\s+(\S+\.module[+_]\S+)", transaction, re.M)
+    if rows and "Enabling module streams" not in transaction:
+        # tsflags=test keeps dnf from installing, and --nogpgcheck from importing keys.
+        result = dnf.run(
+            ["install", "--assumeyes", "--nogpgcheck"], ["-".join(row) for row in rows]
+        )
+        if not result.has_passed:
+            if "No available modular metadata" not in result.complaints:
+                raise Inconclusive(result.complaints)
+            return "failed", result.complaints
+    return "resolved", ""
 
 
 def summarize(output: str) -> str:
     """Return dnf's output as one bounded line, without the parts that may hold secrets."""
     # dnf lists all options of a repository that lacks a key, including its passwords.
     text = re.sub(r"(?s)(Problem repository: \S+).*", r"\1", output)
-    text = re.sub(r"(\w+://)(?:\S*@)?([^/\s?]*)\S*", r"\1\2", text)
-    text = " ".join(text.split())
-    if len(text) <= MAX_OUTPUT_LENGTH:
-        return text
-    return f"{text[: MAX_OUTPUT_LENGTH // 2]} ... {text[-MAX_OUTPUT_LENGTH // 2 :]}"
+    text = " ".join(re.sub(r"(\w+://)(?:\S*@)?([^/\s?]*)\S*", r"\1\2", text).split())
+    half = MAX_OUTPUT_LENGTH // 2
+    return text if len(text) <= MAX_OUTPUT_LENGTH else f"{text[:half]} ... {text[-half:]}"
 
 
-def main(argument: str) -> None:
+def main(request: Dict[str, Any]) -> None:
+    # Unlike the default action, an exception stops dnf and removes the directory.
+    for number in (signal.SIGHUP, signal.SIGTERM):
+        signal.signal(number, signal.default_int_handler)
     try:
         with tempfile.TemporaryDirectory(prefix="metalk8s-expand-", dir=CACHE_PARENT) as directory:
-            outcome, output = resolve(json.loads(argument), directory)
+            outcome, output = resolve(request, Dnf(request, directory))
     except (Inconclusive, OSError, UnicodeError) as error:
         outcome, output = "unknown", str(error)
     print("\n" + MARK + json.dumps({"outcome": outcome, "output": summarize(output)}))
 
 
 if __name__ == "__main__":
-    # Unlike the default action, an exception stops dnf and removes the directory.
-    for number in (signal.SIGHUP, signal.SIGTERM):
-        signal.signal(number, signal.default_int_handler)
-    main(sys.argv[1])
+    main(json.loads(sys.argv[1]))

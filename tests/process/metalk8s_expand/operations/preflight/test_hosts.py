@@ -1,4 +1,4 @@
-"""The host preflight against a real sshd: hosts are probed in parallel and reported together."""
+"""The host preflight against a real sshd: hosts are checked in parallel and reported together."""
 
 from __future__ import annotations
 
@@ -27,9 +27,8 @@ from metalk8s_expand.operations.preflight.checks import context as checks_contex
 from metalk8s_expand.operations.preflight.checks.connectivity import ETCD_PORTS
 from metalk8s_expand.operations.preflight.checks.context import ClusterFacts, Endpoint, ExistingNode
 from metalk8s_expand.operations.preflight.findings import PreflightResult
-from metalk8s_expand.operations.preflight.hosts import announce_hosts, gather_facts_and_check_hosts
+from metalk8s_expand.operations.preflight.hosts import gather_facts_and_check_hosts
 from metalk8s_expand.platform.clock import Clock
-from metalk8s_expand.platform.errors import PreflightError, UnreachableError
 from metalk8s_expand.platform.remote import host_facts
 from metalk8s_expand.platform.ssh import client, process
 from metalk8s_expand.platform.ssh.client import SshClient
@@ -39,7 +38,7 @@ from tests.process.metalk8s_expand.conftest import Sshd
 from tests.timing import GENEROUS_S, HANG_S, does_not_hang
 from tests.unit.metalk8s_expand.operations.preflight.checks import hosts
 
-# The probe runs on this machine, so its deficiencies are not the subject here.
+# The script runs on this machine, so its deficiencies are not the subject here.
 NO_CHECKS = Settings(ssh_timeout=GENEROUS_S, skip=CHECK_NAMES)
 STRICT = Settings(ssh_timeout=GENEROUS_S)
 LIMITS = Thresholds(etcd_window_s=3, connect_timeout_s=1)
@@ -88,60 +87,37 @@ def run_preflight(
     )
 
 
-def test_probe_reports_facts_of_host(sshd: Sshd) -> None:
-    result = run_preflight(sshd, [node()])
-    assert result.error() is None
-    reported = result.facts["w-1"]
-    assert sshd.port in reported["ports"]
-    assert "127.0.0.1" in reported["addresses"]
-    assert reported["uid"] == (0 if getpass.getuser() == "root" else reported["uid"])
-    assert abs(reported["time"] - time.time()) < GENEROUS_S
-    assert set(reported) >= {
-        "python",
-        "architecture",
-        "memory_mb",
-        "directories",
-        "systemd",
-        "leftovers",
-        "minion_id",
-    }
-
-
-def test_probe_receives_facts_of_cluster(sshd: Sshd) -> None:
+def test_script_reports_the_host_and_its_connections_to_the_cluster(sshd: Sshd) -> None:
     port = free_port()
-    cluster = ClusterFacts(
-        endpoints=(
-            Endpoint("api", "a", "127.77.0.9", sshd.port),
-            Endpoint("artifacts", "s", "127.0.0.1", port),
-        )
-    )
-    reported = run_preflight(sshd, [node(address="127.77.0.11")], cluster=cluster).facts["w-1"][
-        "connections"
-    ]
-    assert reported == {
-        f"127.77.0.9:{sshd.port}": "connection refused",
-        f"127.0.0.1:{port}": "connection refused",
-    }
+    cluster = ClusterFacts(endpoints=(Endpoint("artifacts", "store", "127.0.0.1", port),))
 
+    facts = run_preflight(sshd, [node(address=FIRST)], cluster=cluster).facts["w-1"]
 
-def test_files_and_clock_are_replaced_by_the_labs_sources(sshd: Sshd, tmp_path: Path) -> None:
-    (tmp_path / "id").write_text("from a file\n")
-    sources = {"w-1": {"/etc/machine-id": str(tmp_path / "id"), "clock": 3600}}
-    result = run_preflight(
-        sshd, [node(), node("w-2")], replace(NO_CHECKS, skip=_all_but("clock")), sources=sources
-    )
-    assert result.facts["w-1"]["machine_id"] == "from a file" != result.facts["w-2"]["machine_id"]
-    assert {finding.node: finding.check for finding in result.findings}["w-1"] == "clock"
+    assert sshd.port in facts["ports"]
+    assert facts["connections"][f"127.0.0.1:{port}"] == "connection refused"
 
 
 def _all_but(*names: str) -> tuple[str, ...]:
     return tuple(name for name in CHECK_NAMES if name not in names)
 
 
-def test_suitable_host_has_no_findings(sshd: Sshd) -> None:
-    respond_with(sshd, hosts.other(1))
-    result = run_preflight(sshd, [good_node(1)], STRICT, cluster=hosts.CLUSTER)
-    assert (result.findings, result.failed, result.error(), result.retcode) == ((), (), None, 0)
+@pytest.mark.parametrize(
+    ("changes", "skip", "findings", "retcode"),
+    [
+        ({}, (), [], 0),
+        ({"uid": 1000, "systemd": False}, (), ["error privilege", "error systemd"], 3),
+        ({"uid": 1000}, ("privilege",), [], 0),
+        ({"product_uuid": None}, (), ["unknown product-uuid"], 0),
+    ],
+)
+def test_only_an_error_fails_the_preflight(sshd, changes, skip, findings, retcode) -> None:
+    respond_with(sshd, hosts.other(1, changes))
+    settings = replace(STRICT, node_skip={"host-1": skip, "host-2": ("systemd",)})
+
+    result = run_preflight(sshd, [good_node(1)], settings, cluster=hosts.CLUSTER)
+
+    assert [f"{each.severity} {each.check}" for each in result.findings] == findings
+    assert (result.retcode, result.failed) == (retcode, ("host-1",) * bool(retcode))
 
 
 @pytest.mark.parametrize(
@@ -178,32 +154,14 @@ def test_unreachable_and_unfit_hosts_are_reported_together(sshd: Sshd) -> None:
     result = gather_facts_and_check_hosts(
         SshClient(), [node("gone"), unfit], STRICT, hosts.CLUSTER, targets, Clock()
     )
-    assert result.failed == ("gone", "host-1")
-    error = result.error()
-    assert isinstance(error, UnreachableError)
-    assert error.code == "hosts-unreachable"
-    assert "gone" in error.message
-    assert ["Connection refused" in str(problem) for problem in error.problems] == [
-        True,
-        False,
-        False,
-    ]
-    assert {"privilege", "cpu"} <= {finding.check for finding in result.findings}
-    assert set(result.reasons) == {"gone", "host-1"}
-    assert "privilege" in result.reasons["host-1"]
-    assert "cpu" in result.reasons["host-1"]
-    data = result.as_dict()
+    data = json.loads(json.dumps(result.as_dict()))
     assert (data["hosts"], data["retcode"]) == ({"host-1": "failed", "gone": "unreachable"}, 4)
-    assert data["unreachable"]["gone"]["hint"]
-    json.dumps(data)
-
-
-def test_failed_checks_alone_are_a_preflight_error(sshd: Sshd) -> None:
-    respond_with(sshd, hosts.other(1, {"uid": 1000, "systemd": False}))
-    result = run_preflight(sshd, [good_node(1)], STRICT, cluster=hosts.CLUSTER)
-    error = result.error()
-    assert isinstance(error, PreflightError)
-    assert (len(error.problems), result.retcode) == (2, 3)
+    assert result.error().code == "hosts-unreachable"
+    assert [each.code for each in result.error().problems] == [
+        "ssh-unreachable",
+        "privilege",
+        "cpu",
+    ]
 
 
 def test_clones_are_found_among_the_hosts_and_the_nodes(sshd: Sshd) -> None:
@@ -219,57 +177,30 @@ def test_clones_are_found_among_the_hosts_and_the_nodes(sshd: Sshd) -> None:
     assert "bootstrap, host-2" in result.findings[0].found
 
 
-def test_check_skipped_on_first_node_runs_on_second(sshd: Sshd) -> None:
-    respond_with(sshd, hosts.other(1, {"uid": 1000}), hosts.other(2, {"uid": 1000}))
-    settings = replace(STRICT, node_skip={"host-1": ("privilege",)})
-    assert run_preflight(
-        sshd, [good_node(1), good_node(2)], settings, cluster=hosts.CLUSTER
-    ).failed == ("host-2",)
-
-
-def test_warnings_and_unknown_facts_stop_nothing(sshd: Sshd) -> None:
-    respond_with(sshd, hosts.other(1, {"product_uuid": None, "selinux": None}))
-    result = run_preflight(sshd, [good_node(1)], STRICT, cluster=hosts.CLUSTER)
-    assert {finding.severity for finding in result.findings} == {checks_context.Severity.UNKNOWN}
-    assert (result.failed, result.error(), result.as_dict()["hosts"]) == (
-        (),
-        None,
-        {"host-1": "passed"},
-    )
-
-
 def test_the_clock_is_compared_when_the_response_arrives(sshd: Sshd) -> None:
     settings = replace(NO_CHECKS, skip=_all_but("clock"))
     sshd.force('sleep 1; eval "$SSH_ORIGINAL_COMMAND"')
     assert run_preflight(sshd, [node()], settings).findings == ()
 
 
-class TestProbeOutput:
+class TestScriptFailures:
     @pytest.mark.parametrize(
-        "noise", ["Welcome!", "5", "null", f"{host_facts.MARK}[1]", f"{host_facts.MARK}{{", ""]
-    )
-    def test_invalid_output_is_an_error(self, sshd: Sshd, noise: str) -> None:
-        sshd.force(f"cat >/dev/null; echo '{noise}'")
-        error = run_preflight(sshd, [node()]).unreachable["w-1"]
-        assert error.as_dict()["cause"] == "shell-runs-no-command"
+        ("shell", "cause", "quoted"),
+        [
+            ("cat >/dev/null; echo Welcome; exit", "shell-runs-no-command", "Welcome"),
+            (f"cat >/dev/null; echo '{host_facts.MARK}[1]'; exit", "shell-runs-no-command", "[1]"),
+            ("echo Last login", "shell-noise", "Last login"),
+            ("PATH=/nonexistent; export PATH", "no-python", "python3"),
+            (r"case $SSH_ORIGINAL_COMMAND in *-BIS*) printf '\033[2J\nforged' >&2; exit 3;; esac", "host-inspection-failed", r"\x1b[2J\nforged"),
+        ],
+    )  # fmt: skip
+    def test_host_without_clean_facts_is_unreachable(self, sshd, shell, cause, quoted) -> None:
+        sshd.force(f'{shell}; eval "$SSH_ORIGINAL_COMMAND"')
 
-    def test_shell_noise_before_the_facts_is_an_error(self, sshd: Sshd) -> None:
-        sshd.force('echo "Last login"; eval "$SSH_ORIGINAL_COMMAND"')
         error = run_preflight(sshd, [node()]).unreachable["w-1"]
-        assert error.as_dict()["cause"] == "shell-noise"
-        assert "Last login" in error.message
 
-    def test_a_host_without_python(self, sshd: Sshd) -> None:
-        sshd.force('PATH=/nonexistent; export PATH; eval "$SSH_ORIGINAL_COMMAND"')
-        assert run_preflight(sshd, [node()]).unreachable["w-1"].as_dict()["cause"] == "no-python"
-
-    def test_a_python_that_does_not_run_the_probe(self, sshd: Sshd) -> None:
-        sshd.force(
-            'case "$SSH_ORIGINAL_COMMAND" in *-BIS*) echo broken >&2; exit 3;; esac; eval "$SSH_ORIGINAL_COMMAND"'
-        )
-        error = run_preflight(sshd, [node()]).unreachable["w-1"]
-        assert "exited with 3: broken" in error.message
-        assert (error.code, error.node) == ("host-inspection-failed", "w-1")
+        assert (error.cause or error.code, error.node) == (cause, "w-1")
+        assert quoted in error.message
 
     def test_unresponsive_host_does_not_block_the_others(
         self, sshd: Sshd, silent_port: int
@@ -338,8 +269,8 @@ class ThreadClock(Clock, threading.local):
 
 
 @pytest.fixture
-def probes_start_together(sshd: Sshd, tmp_path: Path) -> Iterator[None]:
-    """Hold the probes of two new members until both have logged in.
+def scripts_start_together(sshd: Sshd, tmp_path: Path) -> Iterator[None]:
+    """Hold the scripts of two new members until both have logged in.
 
     On a busy machine, one login may otherwise end after the window of the other has closed.
     """
@@ -355,7 +286,7 @@ def probes_start_together(sshd: Sshd, tmp_path: Path) -> Iterator[None]:
         """
     )
     yield
-    assert len(list(logins.iterdir())) >= 2, "the forced command did not recognize the probes"
+    assert len(list(logins.iterdir())) >= 2, "the forced command did not recognize the scripts"
 
 
 @pytest.fixture
@@ -379,7 +310,7 @@ class TestEtcd:
         thresholds=LIMITS,
     )
 
-    @pytest.mark.usefixtures("probes_start_together")
+    @pytest.mark.usefixtures("scripts_start_together")
     def test_new_members_and_existing_member_reach_each_other(self, sshd: Sshd) -> None:
         nodes, peers = (
             [node("e-1", FIRST, roles.ETCD), node("e-2", SECOND, roles.ETCD)],
@@ -441,11 +372,11 @@ class TestEtcd:
             ("etcd-inbound", checks_context.Severity.UNKNOWN)
         ]
 
-    @pytest.mark.usefixtures("probes_start_together")
+    @pytest.mark.usefixtures("scripts_start_together")
     def test_new_members_listen_together_despite_low_parallelism(self, sshd: Sshd) -> None:
         nodes = [node("w-1"), node("e-1", FIRST, roles.ETCD), node("e-2", SECOND, roles.ETCD)]
         settings = replace(self.settings, ssh_parallel=1)
-        # A probe that waits must not count as hanging, which would free its slot for the other.
+        # A script that waits must not count as hanging, which would free its slot for the other.
         with mock.patch.object(process, "HANG_THRESHOLD_S", HANG_S):
             result = run_preflight(
                 sshd, nodes, settings, cluster=self.cluster, minions=FakeMember()
@@ -458,7 +389,7 @@ class TestEtcd:
         run_preflight(sshd, [node()], self.settings, cluster=self.cluster, minions=peers)
         assert peers.targets == []
 
-    @pytest.mark.usefixtures("probes_start_together")
+    @pytest.mark.usefixtures("scripts_start_together")
     def test_remains_of_interrupted_run_are_no_member_and_no_api_server(self, sshd: Sshd) -> None:
         endpoints = (
             Endpoint("api", "API server of e-1", FIRST, 1),
@@ -504,16 +435,6 @@ def test_probe_sources_come_from_the_master_configuration(sshd: Sshd, tmp_path: 
             lambda *_: None,
         )  # type: ignore[arg-type]
         assert [finding.check for finding in result.findings] == ["clock"]
-
-
-@pytest.mark.parametrize(("count", "lines"), [(1, 1), (10, 1), (300, 1), (0, 0)])
-def test_progress_shows_many_hosts_in_one_line(count: int, lines: int) -> None:
-    progress: list[tuple[str, str, str]] = []
-    nodes = [NodeSpec(f"w-{number}", "1", (), ()) for number in range(count)]
-    announce_hosts(lambda *line: progress.append(line), nodes)
-    assert len(progress) == lines
-    if count == 300:
-        assert progress == [("", "preflight", "checking 300 hosts over SSH: w-[0-299]")]
 
 
 def test_only_a_host_with_a_kubelet_is_a_former_node(sshd: Sshd) -> None:

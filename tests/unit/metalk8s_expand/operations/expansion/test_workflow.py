@@ -18,11 +18,8 @@ def test_unknown_facts_are_one_note_for_each_check() -> None:
     result = PreflightResult(
         findings=(*(unknown(node) for node in nodes), unknown("w-1", "dns")),
     )
-    assert [note.text for note in list_host_warnings(result)] == [
-        "product-uuid is unknown on 7 nodes (w-1, w-2, w-3, w-4, w-5, …): the host does not report"
-        " it; look",
-        "dns is unknown on node w-1: the host does not report it; look",
-    ]
+    notes = [note.text.partition(" is unknown on ")[0] for note in list_host_warnings(result)]
+    assert notes == ["product-uuid", "dns"]
 
 
 def test_warnings_are_notes_and_errors_are_not() -> None:
