@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.test_layers import LIBRARY, PROBES, SALT
+from tests.unit.test_layers import LIBRARY, PROBES, SALT, read_script
 
 
 def imported_by(program: str) -> set[str]:
@@ -36,7 +36,7 @@ def test_module_of_minions_imports_no_deployment() -> None:
     path = SALT / "_modules" / "metalk8s_expand_host.py"
     modules = imported_by(f"import runpy; runpy.run_path({str(path)!r})")
     assert "metalk8s_expand.cluster.certificates.inspection" in modules
-    assert {"http.client", "metalk8s_expand.platform.remote.reset_host"}.isdisjoint(modules)
+    assert {"http.client", "metalk8s_expand.platform.remote.reset.host"}.isdisjoint(modules)
 
 
 @pytest.mark.parametrize("probe", PROBES, ids=lambda path: path.name)
@@ -46,7 +46,7 @@ def test_probe_disables_bytecode_caching_only_as_a_script(
 ) -> None:
     """Otherwise every ``salt-run`` and every minion job would compile the library again."""
     # Without its last statement, the script does nothing to this machine.
-    definitions = ast.parse(probe.read_text(encoding="utf-8"))
+    definitions = ast.parse(read_script(probe))
     assert "main(" in ast.unparse(definitions.body.pop())
     (tmp_path / "later.py").touch()
     program = f"__name__ = {name!r}\n{ast.unparse(definitions)}\nimport later"

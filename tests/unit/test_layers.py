@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import importlib
 import re
 import sys
 from collections import defaultdict
@@ -10,6 +11,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+
+from metalk8s_expand.platform.script_source import assemble
 
 ROOT = Path(__file__).resolve().parents[2]
 SALT = ROOT / "salt"
@@ -42,12 +45,17 @@ LOGIC = {
 }
 
 
-def imports(path: Path) -> Iterator[str]:
-    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+def imports(source: str) -> Iterator[str]:
+    for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Import):
             yield from (name.name for name in node.names)
         elif isinstance(node, ast.ImportFrom) and node.level == 0:
             yield node.module or ""
+
+
+def read_script(path: Path) -> str:
+    name = ".".join(path.relative_to(LIBRARY.parent).with_suffix("").parts)
+    return assemble(importlib.import_module(name))
 
 
 def list_type_names(path: Path) -> Iterator[str]:
@@ -75,7 +83,7 @@ def test_folder_named_as_a_library_is_no_package(library: str) -> None:
     ids=lambda path: f"{path.parent.name}/{path.name}",
 )
 def test_plugins_hold_no_logic(path: Path) -> None:
-    assert LOGIC.isdisjoint(name.partition(".")[0] for name in imports(path))
+    assert LOGIC.isdisjoint(name.partition(".")[0] for name in imports(path.read_text("utf-8")))
 
 
 @pytest.mark.parametrize("kind", ["modules", "pillar", "roster", "runners", "states"])
@@ -83,14 +91,13 @@ def test_plugin_directories_are_packages(kind: str) -> None:
     assert (SALT / f"_{kind}" / "__init__.py").is_file()
 
 
-@pytest.mark.parametrize(
-    "probe", [path for path in PROBES if path.exists()], ids=lambda path: path.name
-)
-def test_probe_imports_only_the_standard_library(probe: Path) -> None:
-    third_party = {
-        name for name in imports(probe) if name.partition(".")[0] not in sys.stdlib_module_names
-    }
-    assert third_party == set()
+@pytest.mark.parametrize("script", PROBES, ids=lambda path: path.name)
+def test_assembled_script_needs_only_the_standard_library_and_defines_each_name_once(script):
+    source = read_script(script)
+
+    assert {each.partition(".")[0] for each in imports(source)} <= sys.stdlib_module_names
+    names = re.findall(r"^(?:def |class |(?=\w+ = ))(\w+)", source, re.M)
+    assert len(names) == len(set(names))
 
 
 def test_no_two_types_of_the_library_share_a_name() -> None:

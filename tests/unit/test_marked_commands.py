@@ -33,7 +33,7 @@ EXEMPT = (
     "platform/messages.py",
     # These run without the rest of the library.
     "pillar_guard/isolation.py",
-    "platform/remote/reset_host.py",
+    "platform/remote/reset/wipe.py",
 )
 
 

@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 
 from bundle import build, old_minions, thin_plugins
+from metalk8s_expand.platform.remote import reset_host
+from metalk8s_expand.platform.script_source import assemble
 
 LIBRARY = build.ROOT / "salt" / build.LIBRARY
 # A file that has not changed adds 10 to 25 ms to a sync, which may take one second longer in all.
@@ -56,6 +58,15 @@ for name, path in {paths!r}.items():
 """
     run_python(tree, code)
     assert list((tree / build.LIBRARY).glob("__pycache__/platform.errors.*.pyc"))
+
+
+def test_script_of_several_modules_is_assembled_from_the_packed_ones(tree: Path) -> None:
+    code = f"""
+from metalk8s_expand.platform.remote import reset_host
+from metalk8s_expand.platform.script_source import assemble
+assert assemble(reset_host) == {assemble(reset_host)!r}
+"""
+    run_python(tree, code)
 
 
 def test_files_that_are_read_by_path_remain_files(tree: Path) -> None:

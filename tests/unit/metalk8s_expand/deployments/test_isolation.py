@@ -38,8 +38,8 @@ EXCEPTIONS = {
     # Minions on Python 3.6 get this file without the rest of the library.
     ("platform/remote/nginx_proxy.py", "/var/lib/metalk8s/"),
     # This script reaches a host as one file, and resets what either deployment has left there.
-    ("platform/remote/reset_host.py", "/var/lib/metalk8s/"),
-    ("platform/remote/reset_host.py", "/srv/scality"),
+    ("platform/remote/reset/paths.py", "/var/lib/metalk8s/"),
+    ("platform/remote/reset/paths.py", "/srv/scality"),
 }
 
 

@@ -34,7 +34,7 @@ ETCD_PATHS = ("/etc/kubernetes/manifests", clear_etcd.DATA_DIRECTORY)
 
 
 def clear_salt(run: RunContext, settings: Settings, node: NodeSpec) -> None:
-    """Run ``reset_host.clear_salt_leftovers`` over SSH. Raise DeployError if that fails."""
+    """Run the mode ``clear`` of ``reset_host`` over SSH. Raise DeployError if that fails."""
     request = {
         "mode": "clear",
         "node": node.name,

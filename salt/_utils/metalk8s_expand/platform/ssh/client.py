@@ -12,15 +12,15 @@ import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from importlib.abc import InspectLoader
 from types import ModuleType
-from typing import Any, cast
+from typing import Any
 
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.messages import Hint, Text, build_command
 from metalk8s_expand.platform.parsing.addresses import join_host_port
 from metalk8s_expand.platform.parsing.schema import Schema, find_schema_error
 from metalk8s_expand.platform.sanitize import redact_json, sanitize
+from metalk8s_expand.platform.script_source import assemble
 from metalk8s_expand.platform.ssh import process
 from metalk8s_expand.platform.ssh.diagnosis import build_error, diagnose, require_openssh
 from metalk8s_expand.platform.ssh.failures import SSHD_LOG, SSHFailure, Stage
@@ -256,8 +256,7 @@ def build_python_launcher(sudo: bool) -> str:
 
 
 def build_source(script: ModuleType, request: Mapping[str, object] | None) -> str:
-    # Ask the loader, because the modules of an installed archive are not separate files.
-    source = cast("str", cast("InspectLoader", script.__loader__).get_source(script.__name__))
+    source = assemble(script)
     if request is None:
         return source
     return f"import json\nREQUEST = json.loads({json.dumps(request)!r})\n{source}"

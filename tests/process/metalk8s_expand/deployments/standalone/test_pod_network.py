@@ -11,7 +11,7 @@ import pytest
 
 from metalk8s_expand.deployments.standalone.host import kubelet
 from metalk8s_expand.platform.errors import DeadlineError
-from metalk8s_expand.platform.remote import reset_host
+from metalk8s_expand.platform.remote.reset.host import ENVIRONMENT
 from tests.fakes.clock import FakeClock
 
 NETWORK, EARLIER, OWN = "10.233.0.0/16", "10.233.3.0/24", "10.233.5.0/24"
@@ -26,7 +26,7 @@ def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         (tmp_path / path).mkdir(parents=True)
     (tmp_path / "proc/self/mountinfo").touch()
     (tmp_path / "run/flannel/subnet.env").write_text("FLANNEL_SUBNET=10.233.3.1/24\n")
-    monkeypatch.setitem(reset_host.ENVIRONMENT, "PATH", f"{tmp_path}/programs:/usr/bin:/bin")
+    monkeypatch.setitem(ENVIRONMENT, "PATH", f"{tmp_path}/programs:/usr/bin:/bin")
     program(tmp_path, "systemctl", "echo ActiveState=inactive")
     program(
         tmp_path,

@@ -6,13 +6,13 @@ import json
 import os
 import subprocess
 import sys
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from metalk8s_expand.platform.remote import reset_host
-from metalk8s_expand.platform.ssh.client import PYTHON_OPTIONS, parse_response
+from metalk8s_expand.platform.remote.reset.host import ENVIRONMENT
+from metalk8s_expand.platform.ssh.client import PYTHON_OPTIONS, build_source, parse_response
 from tests.old_python import list_interpreters
 from tests.timing import GENEROUS_S
 from tests.unit.metalk8s_expand.platform.remote import test_reset_host as unit_tests
@@ -23,7 +23,7 @@ blank = unit_tests.blank
 node = unit_tests.node
 
 
-SOURCE = Path(reset_host.__file__).read_text(encoding="utf-8")
+SOURCE = build_source(reset_host, None)
 
 
 def test_addresses_of_podman_stay(node: HostFiles) -> None:
@@ -46,7 +46,7 @@ def by_command_line(blank: HostFiles, programs: str = "/nowhere") -> dict[str, A
     request = json.dumps({"mode": "retire", "node": "w-1", "root": str(blank.root)})
     process = subprocess.run(
         [sys.executable, *PYTHON_OPTIONS, request],
-        input=SOURCE.replace(reset_host.ENVIRONMENT["PATH"], programs),
+        input=SOURCE.replace(ENVIRONMENT["PATH"], programs),
         capture_output=True, text=True, timeout=GENEROUS_S, check=True,
     )  # fmt: skip
     result: dict[str, Any] = parse_response(process.stdout, reset_host.MARK)
@@ -149,7 +149,7 @@ class TestNodeOfMetalk8s:
         request = json.dumps({"mode": "retire", "node": "w-1", "root": str(rocky.root)})
         process = subprocess.run(
             [sys.executable, *PYTHON_OPTIONS, request],
-            input=SOURCE.replace(reset_host.ENVIRONMENT["PATH"], str(programs)),
+            input=SOURCE.replace(ENVIRONMENT["PATH"], str(programs)),
             capture_output=True, text=True, timeout=GENEROUS_S, check=False,
         )  # fmt: skip
         response = parse_response(process.stdout, reset_host.MARK)
@@ -194,7 +194,7 @@ def test_real_mounts_are_never_entered(node: HostFiles) -> None:
     empty = {"PATH": "/usr/bin:/bin"}
     process = subprocess.run(
         ["unshare", "--mount", "sh", "-c", script.replace("exec ", "PATH=/nowhere exec "), sys.executable, request],
-        input=SOURCE.replace(reset_host.ENVIRONMENT["PATH"], "/nowhere"),
+        input=SOURCE.replace(ENVIRONMENT["PATH"], "/nowhere"),
         capture_output=True, text=True, timeout=GENEROUS_S, check=False, env=empty,
     )  # fmt: skip
     result = parse_response(process.stdout, reset_host.MARK)

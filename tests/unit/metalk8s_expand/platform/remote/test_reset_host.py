@@ -14,6 +14,24 @@ import pytest
 from hypothesis import strategies as st
 
 from metalk8s_expand.platform.remote import reset_host
+from metalk8s_expand.platform.remote.reset import wipe
+from metalk8s_expand.platform.remote.reset.files import find_cluster_paths
+from metalk8s_expand.platform.remote.reset.host import Host
+from metalk8s_expand.platform.remote.reset.network import build_iptables_deletions
+from metalk8s_expand.platform.remote.reset.paths import (
+    BACKUPS,
+    DATA_DIRECTORIES,
+    GRAINS_CACHE,
+    IDENTITY_FILES,
+    KUBELET_FLAGS,
+    MANIFESTS,
+    MASTER_KEY,
+    METALK8S_MINION_CONFIG,
+    PATHS,
+    THIN_DIRECTORY,
+)
+from metalk8s_expand.platform.remote.reset.validation import EPOCH_FILE
+from metalk8s_expand.platform.remote.reset.wipe import is_cluster_process
 from tests.timing import GENEROUS_S
 
 MOUNT = "36 35 98:0 / {} rw,noatime - ext4 /dev/x rw\n"
@@ -35,7 +53,7 @@ NODE: dict[str, str] = {
 }
 
 
-class FakeHost(reset_host.Host):  # type: ignore[misc]
+class FakeHost(Host):  # type: ignore[misc]
     """A host with fake programs that return given outputs and record their calls."""
 
     def __init__(self, request: dict[str, Any], outputs: dict[str, tuple[int, str]]) -> None:
@@ -192,8 +210,8 @@ def test_target_of_a_linked_log_is_named(node: HostFiles) -> None:
 
 
 def test_identity_files_are_wiped_last() -> None:
-    assert set(reset_host.PATHS[-2:]) < set(reset_host.IDENTITY_FILES)
-    assert set(reset_host.IDENTITY_FILES) < set(reset_host.PATHS)
+    assert set(PATHS[-2:]) < set(IDENTITY_FILES)
+    assert set(IDENTITY_FILES) < set(PATHS)
 
 
 def move_behind_link(node: HostFiles, path: str) -> None:
@@ -273,7 +291,7 @@ def test_what_a_restore_has_set_aside_is_wiped_behind_a_link(node: HostFiles) ->
 def test_file_that_arrives_behind_a_link_during_the_reset_stays(node: HostFiles) -> None:
     move_behind_link(node, "/var/lib/etcd/member")
 
-    with mock.patch.object(reset_host, "remove_grains", lambda _: node.write({"/data/x": ""})):
+    with mock.patch.object(wipe, "remove_grains", lambda _: node.write({"/data/x": ""})):
         response = node.run_script()
 
     assert len(response["failed"]) == 1
@@ -309,9 +327,7 @@ def test_mount_below_listed_path_is_never_entered(node: HostFiles) -> None:
     assert response["failed"] == []
     again = node.run_script()
     assert (again["changes"], again["refused"]) == ([], "")
-    assert reset_host.find_cluster_paths(node.host()) == [], (
-        "mounts that stay must not trigger another reset"
-    )
+    assert find_cluster_paths(node.host()) == [], "mounts that stay must not trigger another reset"
 
 
 def test_volumes_of_pods_are_unmounted_before_and_their_data_stays(node: HostFiles) -> None:
@@ -358,19 +374,15 @@ def test_the_kubelet_is_stopped_before_its_containers(node: HostFiles) -> None:
 
 
 def test_process_that_outlives_runtime_is_found_by_control_group() -> None:
-    assert reset_host.is_cluster_process(
-        "0::/kubepods.slice/kubepods-burstable.slice/x", "sleep 1 "
-    )
-    assert reset_host.is_cluster_process(
-        "1:name=systemd:/system.slice/salt-minion.service", "python "
-    )
-    assert reset_host.is_cluster_process(
+    assert is_cluster_process("0::/kubepods.slice/kubepods-burstable.slice/x", "sleep 1 ")
+    assert is_cluster_process("1:name=systemd:/system.slice/salt-minion.service", "python ")
+    assert is_cluster_process(
         "0::/x", "/usr/local/bin/containerd-shim-runc-v2 -namespace k8s.io -id a "
     )
-    assert not reset_host.is_cluster_process(
+    assert not is_cluster_process(
         "0::/x", "/usr/bin/containerd-shim-runc-v2 -namespace moby -id a "
     )
-    assert not reset_host.is_cluster_process("0::/user.slice/session-1.scope", "python3 -BIS - ")
+    assert not is_cluster_process("0::/user.slice/session-1.scope", "python3 -BIS - ")
 
 
 ROUTES = """10.233.1.0/24 via 192.0.2.1 dev eth0 linkdown
@@ -566,9 +578,9 @@ class TestNodeOfMetalk8s:
         self, rocky: HostFiles, flags: bool
     ) -> None:
         if not flags:
-            rocky.at(reset_host.KUBELET_FLAGS).unlink()
+            rocky.at(KUBELET_FLAGS).unlink()
         else:
-            rocky.at(reset_host.METALK8S_MINION_CONFIG).unlink()
+            rocky.at(METALK8S_MINION_CONFIG).unlink()
         assert rocky.run_script(mode="look")["names"] == ["w-1"]
         assert "this host is w-1, not w-2" in rocky.run_script(node="w-2")["refused"]
 
@@ -619,7 +631,7 @@ class TestNodeOfMetalk8s:
 
     def test_manifests_directory_is_kept_if_rpm_fails(self, rocky: HostFiles) -> None:
         rocky.run_script(outputs={"rpm": (1, "error: cannot open Packages database")})
-        assert list(rocky.at(reset_host.MANIFESTS).iterdir()) == []
+        assert list(rocky.at(MANIFESTS).iterdir()) == []
 
     def test_image_cache_units_stop_before_containerd(self, rocky: HostFiles) -> None:
         host = rocky.host({"systemctl show": (0, "ActiveState=active"), "systemctl": (0, "")})
@@ -636,11 +648,11 @@ class TestNodeOfMetalk8s:
         self, blank: HostFiles
     ) -> None:
         """The operator may have copied it there to restore the bootstrap node."""
-        files = {f"{reset_host.BACKUPS}/1.tar.gz": "kept", "/var/lib/image-cache/x": "kept"}
+        files = {f"{BACKUPS}/1.tar.gz": "kept", "/var/lib/image-cache/x": "kept"}
         blank.write(files)
         response = blank.run_script()
         assert (response["refused"], response["changes"]) == ("", [])
-        assert [reset_host.BACKUPS in item for item in response["left"]] == [True]
+        assert [BACKUPS in item for item in response["left"]] == [True]
         assert set(files) <= blank.files()
 
     def test_network_of_calico_is_removed(self, rocky: HostFiles) -> None:
@@ -721,7 +733,7 @@ RULE = st.tuples(CHAINS, NOTES, TARGETS).map(lambda rule: f"-A {rule[0]}{rule[1]
 def test_no_rule_of_others_is_deleted(rules: list[str]) -> None:
     """A rule belongs to the cluster by its chain, its target or its comment."""
     declared = [f":{chain} - [0:0]" for chain in ("KUBE-A", "cali-B", "CNI-DN-1", "site")]
-    deletions, _ = reset_host.build_iptables_deletions(["*filter", *declared, *rules, "COMMIT"])
+    deletions, _ = build_iptables_deletions(["*filter", *declared, *rules, "COMMIT"])
     for line in deletions:
         if line.startswith("-D"):
             assert any(words in line for words in ("-j KUBE-", "-j cali-", '"cali:', "cbr0")), line
@@ -764,8 +776,8 @@ def test_refused_host_is_not_changed(
 
 def test_epoch_file_outlives_the_wipe(node: HostFiles) -> None:
     node.run_script(epoch=7, master_key="the master's")
-    assert node.at(reset_host.EPOCH_FILE).read_text() == "7\n"
-    assert oct(node.at(reset_host.EPOCH_FILE).stat().st_mode & 0o777) == "0o600"
+    assert node.at(EPOCH_FILE).read_text() == "7\n"
+    assert oct(node.at(EPOCH_FILE).stat().st_mode & 0o777) == "0o600"
     assert node.run_script(epoch=6)["refused"]
     assert node.run_script(epoch=8)["refused"] == ""
 
@@ -825,7 +837,7 @@ def test_inspection_reports_identity_and_changes_nothing(node: HostFiles) -> Non
 
 
 def test_a_blank_host_has_no_cluster_paths(blank: HostFiles) -> None:
-    for path in reset_host.DATA_DIRECTORIES:
+    for path in DATA_DIRECTORIES:
         blank.at(path).mkdir(parents=True)
     result = blank.run_script(mode="look")
     assert (result["names"], result["traces"], result["services"], result["containers"]) == (
@@ -855,7 +867,7 @@ def test_directory_of_another_device_is_not_entered(node: HostFiles) -> None:
 
 
 def test_host_without_the_key_must_be_the_one_that_was_inspected(node: HostFiles) -> None:
-    node.at(reset_host.MASTER_KEY).unlink()
+    node.at(MASTER_KEY).unlink()
     facts = node.run_script(mode="look")
     assert facts["servers"] == ["192.0.2.1"]
     assert node.run_script(master_key="key")["refused"]
@@ -922,7 +934,7 @@ def test_process_that_survives_sigkill_needs_a_reboot(node: HostFiles) -> None:
 
 
 OLD_GRAINS = "os: CentOS\nos_family: RedHat\nsite: north\n"
-THIN_GRAINS = f"{reset_host.THIN_DIRECTORY}/grains"
+THIN_GRAINS = f"{THIN_DIRECTORY}/grains"
 
 
 @pytest.mark.parametrize(
@@ -948,7 +960,7 @@ def test_thin_directory_is_deleted_from_a_host_without_a_name(blank: HostFiles, 
 
     blank.run_script(mode=mode)
 
-    assert not blank.at(reset_host.THIN_DIRECTORY).exists()
+    assert not blank.at(THIN_DIRECTORY).exists()
 
 
 @pytest.mark.parametrize("has_minion", [False, True])
@@ -999,7 +1011,7 @@ def test_minion_that_cannot_upgrade_itself_is_left_to_salt_ssh(
     blank: HostFiles, system, version, grains, keeps_os_grains, is_stopped, is_running
 ) -> None:
     files = {"/etc/os-release": f'ID="{system}"', "/etc/salt/grains": grains}
-    blank.write({**ROCKY, **files, reset_host.GRAINS_CACHE: "os: Rocky"})
+    blank.write({**ROCKY, **files, GRAINS_CACHE: "os: Rocky"})
     outputs = {
         "rpm --query --queryformat %{VERSION} salt-minion": (0, version),
         "systemctl show": (0, f"ActiveState={'active' if is_running else 'inactive'}"),
@@ -1011,13 +1023,13 @@ def test_minion_that_cannot_upgrade_itself_is_left_to_salt_ssh(
 
     was_stopped = "systemctl disable --now salt-minion.service" in host.commands
     assert was_stopped == (is_stopped and is_running)
-    assert blank.at(reset_host.GRAINS_CACHE).exists() != is_stopped
+    assert blank.at(GRAINS_CACHE).exists() != is_stopped
     assert blank.at("/etc/salt/pki/minion/minion.pem").exists()
 
 
 def test_hidden_files_of_the_kubelet_package_are_no_traces(blank: HostFiles) -> None:
-    blank.write({f"{reset_host.MANIFESTS}/.kubelet-keep": "", "/var/lib/kubelet/.kubelet-keep": ""})
-    packages = {"rpm --query --all --list": (0, f"/etc/kubernetes\n{reset_host.MANIFESTS}")}
+    blank.write({f"{MANIFESTS}/.kubelet-keep": "", "/var/lib/kubelet/.kubelet-keep": ""})
+    packages = {"rpm --query --all --list": (0, f"/etc/kubernetes\n{MANIFESTS}")}
 
     assert reset_host.handle_request(blank.host(packages, mode="look"))["traces"] == []
     assert reset_host.handle_request(blank.host(packages))["refused"] == ""

@@ -22,7 +22,16 @@ from metalk8s_expand.platform.errors import DeployError, UnreachableError
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_annotations
 from metalk8s_expand.platform.messages import Command, Hint, Problem, describe_node, to_problem
 from metalk8s_expand.platform.parsing.addresses import join_host_port
-from metalk8s_expand.platform.remote import reset_host
+from metalk8s_expand.platform.remote.reset.host import Host
+from metalk8s_expand.platform.remote.reset.network import BRIDGE
+from metalk8s_expand.platform.remote.reset.paths import FLANNEL_SUBNET_FILE
+from metalk8s_expand.platform.remote.reset.services import is_running_or_enabled
+from metalk8s_expand.platform.remote.reset.stale_network import (
+    find_stale_interfaces,
+    read_flannel_address,
+    remove_stale_network,
+    restart_flannel,
+)
 from metalk8s_expand.platform.sanitize import quote_error, sanitize
 
 log = logging.getLogger(__name__)
@@ -128,25 +137,25 @@ def remove_stale_pod_network(
     Return the ``changes`` for the Salt state, which are empty if nothing was stale. With ``test``,
     only list what would be removed. Raise DeployError if the removal fails.
     """
-    host: Any = reset_host.Host({"pod_networks": [network], "root": root})  # type: ignore[no-untyped-call]
+    host: Any = Host({"pod_networks": [network], "root": root})  # type: ignore[no-untyped-call]
     node_cidr = ""
     is_flannel_stale = False
-    flannel_address = reset_host.read_flannel_address(host)  # type: ignore[no-untyped-call]
-    has_network = flannel_address or host.exists(f"/sys/class/net/{reset_host.BRIDGE}")
+    flannel_address = read_flannel_address(host)  # type: ignore[no-untyped-call]
+    has_network = flannel_address or host.exists(f"/sys/class/net/{BRIDGE}")
     # Without a running kubelet, the host has no Pods, and the API may not be reachable yet.
-    if has_network and reset_host.is_running_or_enabled(host, "kubelet"):  # type: ignore[no-untyped-call]
+    if has_network and is_running_or_enabled(host, "kubelet"):  # type: ignore[no-untyped-call]
         node_obj = _wait_for_pod_cidr(name, clock, read)
         node_cidr = get_pod_cidr(node_obj)
         is_flannel_stale = bool(flannel_address) and not _is_registered(flannel_address, node_obj)
     if test:
-        stale = reset_host.find_stale_interfaces(host, node_cidr)  # type: ignore[no-untyped-call]
+        stale = find_stale_interfaces(host, node_cidr)  # type: ignore[no-untyped-call]
         if is_flannel_stale:
-            stale.append(reset_host.FLANNEL_SUBNET_FILE)
+            stale.append(FLANNEL_SUBNET_FILE)
         return {"would remove": stale} if stale else {}
 
     if is_flannel_stale:
-        reset_host.restart_flannel(host)  # type: ignore[no-untyped-call]
-    reset_host.remove_stale_network(host, node_cidr)  # type: ignore[no-untyped-call]
+        restart_flannel(host)  # type: ignore[no-untyped-call]
+    remove_stale_network(host, node_cidr)  # type: ignore[no-untyped-call]
     if host.failed:
         raise DeployError(
             "the Pod network of an earlier cluster could not be removed from the host",

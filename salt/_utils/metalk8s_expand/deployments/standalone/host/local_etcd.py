@@ -19,7 +19,9 @@ from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.files import replace_file
 from metalk8s_expand.platform.parsing import protobuf
 from metalk8s_expand.platform.parsing.addresses import is_ipv6
-from metalk8s_expand.platform.remote import reset_host
+from metalk8s_expand.platform.remote.reset.files import find_missing_mount
+from metalk8s_expand.platform.remote.reset.host import Host
+from metalk8s_expand.platform.remote.reset.paths import MOUNT_RECORD_NAME
 
 log = logging.getLogger(__name__)
 
@@ -74,7 +76,7 @@ class MemberFiles:
 
     @property
     def _mount_record(self) -> Path:
-        return self.config.with_name(reset_host.MOUNT_RECORD_NAME)
+        return self.config.with_name(MOUNT_RECORD_NAME)
 
     def has_data(self) -> bool:
         """Return whether the member has a write-ahead log, that is, whether it has ever started."""
@@ -103,8 +105,8 @@ class MemberFiles:
 
         The expected mount points come from /etc/fstab and from ``record_mount``.
         """
-        host = reset_host.Host({})  # type: ignore[no-untyped-call]
-        mount_point: str = reset_host.find_missing_mount(  # type: ignore[no-untyped-call]
+        host = Host({})  # type: ignore[no-untyped-call]
+        mount_point: str = find_missing_mount(  # type: ignore[no-untyped-call]
             host, os.path.realpath(self.data), str(self._mount_record)
         )
         return mount_point or None
