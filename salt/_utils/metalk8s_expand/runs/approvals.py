@@ -19,7 +19,7 @@ from metalk8s_expand.platform.messages import Command, Hint, Problem, to_problem
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.options import MIN_DIGEST_LENGTH
-from metalk8s_expand.runs.plans import BasePlan, compute_digest, hash_request
+from metalk8s_expand.runs.plans import BasePlan, compute_digest, hash_request, upgrade_plan
 
 log = logging.getLogger(__name__)
 
@@ -59,7 +59,8 @@ def load(opts: Opts, kind: str, digest: str | None) -> Mapping[str, Any] | None:
     """Return the stored plan whose digest starts with ``digest``, if there is one."""
     if digest is None:
         return None
-    return cache.load_plan(opts, digest, BEGUN + kind) or cache.load_plan(opts, digest, kind)
+    saved = cache.load_plan(opts, digest, BEGUN + kind) or cache.load_plan(opts, digest, kind)
+    return upgrade_plan(saved) if saved else None
 
 
 def find_change(
@@ -122,7 +123,8 @@ def begin(
         opts,
         BEGUN,
         lambda other: (
-            not names.isdisjoint(other.get("names", ())) and not (is_resumed and other == approved)
+            not names.isdisjoint(other.get("names", ()))
+            and not (is_resumed and upgrade_plan(other) == approved)
         ),
     )
     run.journal.cover_nodes(names, redeployments)

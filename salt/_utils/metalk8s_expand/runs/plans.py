@@ -29,13 +29,37 @@ RESTART_PROXIES = "restart-api-proxy"
 REJECTION_HINT = Hint("fix these problems and run the same command again")
 
 
-# A plan in its JSON form. Any release may have stored it.
+# A plan in its JSON form. One that was stored has passed through ``upgrade_plan``.
 SavedPlan = Mapping[str, Any]
 # Receives the result of each check of a plan. A run raises the error, and a preview collects it.
 Refuse = Callable[[ExpandError | None], None]
 # The subjects of the decisions to work on a node at all.
 ADDITION = "its addition or repair"
 REMOVAL = "its removal"
+
+# The keys that the plans of earlier releases lack, whatever their kind, and what that meant.
+_PLAN_DEFAULTS = {
+    "accepted_losses": [],
+    "pending_work": {},
+    "refusal_codes": [],
+    "if_needed": False,
+    "power_off": False,
+}
+_NODE_DEFAULTS: SavedPlan = {"uid": None, "boot_id": None, "adjustments": {}}
+
+
+def upgrade_plan(saved: SavedPlan) -> SavedPlan:
+    """Add the keys that an earlier release has not stored, so that no reader needs a default.
+
+    A node's settings have none: a decision that ``is_optional`` is only compared if it is stored.
+    """
+    # The removal of a single node has that node's keys at the top.
+    plan = {**_PLAN_DEFAULTS, **_NODE_DEFAULTS, **saved}
+    for key in plan.keys() & {"control_plane", "workers", "nodes"}:
+        plan[key] = [{**_NODE_DEFAULTS, **node} for node in saved[key]]
+    for half in plan.keys() & {"removal", "expansion"}:
+        plan[half] = upgrade_plan(saved[half])
+    return plan
 
 
 @dataclass(frozen=True, order=True)
@@ -91,7 +115,7 @@ class BasePlan(ABC):
 
     @staticmethod
     def list_shown_losses(plan: SavedPlan) -> Sequence[Mapping[str, Any]]:
-        return list(plan.get("accepted_losses", ()))
+        return list(plan["accepted_losses"])
 
     def serialize_begun(self) -> SavedPlan:
         """Return the JSON form, with any keys that only matter once the plan has begun."""

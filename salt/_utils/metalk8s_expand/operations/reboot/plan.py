@@ -149,11 +149,12 @@ class RebootPlan(BasePlan):
     def list_decisions(plan: SavedPlan) -> Iterator[Decision]:
         yield Decision("", "the state to apply", str(plan["sls"]))
         yield Decision("", "max_parallel", str(plan["max_parallel"]))
-        yield from (Decision("", mode, str(plan.get(mode, False))) for mode in MODES)
+        yield from (Decision("", mode, str(plan[mode])) for mode in MODES)
         for node in plan["nodes"]:
             yield Decision(node["node"], "its reboot", ",".join(node["roles"]))
-            for key in {"uid", "boot_id"}.intersection(node):
-                yield Decision(node["node"], f"its {key}", node[key], is_optional=True)
+            for key in ("uid", "boot_id"):
+                if node[key] is not None:
+                    yield Decision(node["node"], f"its {key}", node[key], is_optional=True)
             if any(step["name"] == StepName.DRAIN for step in node["steps"]):
                 yield Decision(node["node"], "its drain")
             for pod in node["staying_pods"]:

@@ -112,11 +112,11 @@ class NodePlanData(TypedDict):
     address: str
     profile: str | None
     roles: list[str]
-    # Those of the roles that a deployed node lacks. Plans of earlier releases do not have this key.
+    # Those of the roles that a deployed node lacks.
     added_roles: list[str]
     version: str
     # Whether its host is prepared already; has to be prepared again; has a Node; and has ever run
-    # a kubelet. Plans of earlier releases do not have these keys.
+    # a kubelet.
     prepared: bool
     prepared_before: bool
     registered: bool
@@ -131,7 +131,7 @@ class NodePlanData(TypedDict):
     changes: list[ChangeData]
     # Why the node is rejected, if it is.
     refused: str | None
-    # The commands in the messages above. Plans of earlier releases do not have this key.
+    # The commands in the messages above.
     commands: list[str]
     adjustments: AdjustmentsData
 
@@ -168,7 +168,6 @@ class PlanContent(TypedDict):
     api_proxies: list[str]
     # The final checks that earlier runs have not passed.
     pending_checks: list[str]
-    # Plans of earlier releases do not have this key.
     accepted_losses: list[LossData]
 
 
@@ -656,7 +655,7 @@ class Plan(BasePlan):
         for name in plan.get("redeployed", ()):
             yield Decision(name, "another deployment", may_lapse=True)
         # The approved steps leave work behind, and make proxies outdated. A restart is disruptive.
-        for kind, affected in (plan.get("pending_work") or {}).items():
+        for kind, affected in plan["pending_work"].items():
             cause = "" if kind == RESTART_PROXIES else ADDITION
             for name in affected:
                 yield Decision(
@@ -765,9 +764,9 @@ def _list_node_decisions(node: Mapping[str, Any]) -> Iterator[Decision]:
         return
     else:
         yield Decision(name, ADDITION)
-        if etcd_join := node.get("adjustments", {}).get("etcd_join"):
+        if etcd_join := node["adjustments"].get("etcd_join"):
             yield Decision(name, "its way to join etcd", str(etcd_join))
-    if node.get("uid"):
+    if node["uid"]:
         yield Decision(name, "its Node", node["uid"], is_optional=True)
     for step in steps:
         yield Decision(name, f"the step {step}", may_arise=step not in DISRUPTIVE_STEPS)
@@ -779,7 +778,7 @@ def _list_node_decisions(node: Mapping[str, Any]) -> Iterator[Decision]:
     yield Decision(name, "the update of its Node", format_value(changes), may_arise=True)
     settings = {key: node[key] for key in SETTING_KEYS if key in node}
     for group in ("ssh", "adjustments"):
-        settings |= {f"{group}:{key}": value for key, value in node.get(group, {}).items()}
+        settings |= {f"{group}:{key}": value for key, value in node[group].items()}
     for key, value in settings.items():
         yield Decision(name, key, format_value(value), may_arise=True, is_optional=True)
 
