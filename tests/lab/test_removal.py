@@ -264,7 +264,7 @@ def test_node_created_with_kubectl_is_declared_and_deployed_unchanged() -> None:
         [node_plan] = runner("plan", "worker-1")[1]["workers"]
         steps = [step["name"] for step in node_plan["steps"]]
         assert (node_plan["node"], node_plan["changes"]) == ("worker-1", [])
-        assert steps == ["check_ssh", "preflight", "prepare", "deploy", "verify"]
+        assert steps == ["check_ssh", "preflight", "deploy", "verify"]
         succeeded("expand", "worker-1")
         assert get("node", "worker-1")["metadata"]["labels"]["example.com/disk"] == "010"
     finally:

@@ -64,18 +64,17 @@ def announce_states(cluster, preparation=(), deployment=()):
         ("expand w-1", "expand w-1 redeploy=True"),
     ],
 )
-def test_every_standalone_deployment_has_a_prepare_step(cluster, capsys, earlier, command):
+def test_deployment_prepares_a_host_that_cannot_be_prepared_ahead(
+    cluster, capsys, earlier, command
+):
     cluster.run(earlier)
     capsys.readouterr()
 
     assert cluster.run(command)["ok"]
 
     steps = [line.partition(":")[0] for line in read_messages(capsys, command.split()[1])]
-    assert [step for step in steps if step in ("prepare", "deploy")] == [
-        *["prepare"] * 2,
-        *["deploy"] * 2,
-    ]
-    assert cluster.deployments[-1].options["prepared"] is True
+    assert {"prepare", "deploy"}.intersection(steps) == {"deploy"}
+    assert "prepared" not in cluster.deployments[-1].options
 
 
 def test_four_nodes_need_one_line_per_event_and_a_follower_prints_the_same(cluster, capsys):

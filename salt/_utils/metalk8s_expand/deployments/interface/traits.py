@@ -81,8 +81,6 @@ class Adjustments:
     mine_updates: tuple[str, ...] = ()
     # None if the host cannot be prepared ahead of its deployment.
     preparation: PreparationStates | None = None
-    # Whether the saltenv has its own SLS for the prepare step, which works for any registered node.
-    has_preparation_sls: bool = False
     # The fault on the master that kept the run from inspecting the deployment, if any.
     inspection_error: str = ""
 

@@ -75,7 +75,6 @@ class StandaloneInstaller(Installer):
         adjustments = {
             node.name: Adjustments(
                 preparation=PreparationStates(repeated=(PREPARE_STATE_ID.format(node=node.name),)),
-                has_preparation_sls=True,
             )
             for node in nodes
             if cluster.files.has_sls(PREPARATION, format_saltenv(node.version))

@@ -171,12 +171,9 @@ def reconnect_minion(expansion: Expansion, node: NodeSpec) -> Task[None]:
 
 def prepare_host(expansion: Expansion, node: NodeSpec) -> Task[None]:
     """Install software on the host, without joining it to the cluster."""
-    node_plan = expansion.plans[node.name]
-    if node_plan.prepares_ahead:
-        yield from _prepare_ahead(expansion, node)
     # For a prepared host, ``waiting_hosts.suspend`` does the work at the end of the run.
-    elif not node_plan.is_prepared:
-        yield from run_orchestration(expansion, node, StepName.PREPARE, PREPARATION, dict)
+    if expansion.plans[node.name].prepares_ahead:
+        yield from _prepare_ahead(expansion, node)
     expansion.nodes[node.name].is_prepared = True
 
 
@@ -360,16 +357,17 @@ def plan_preparation(
     """Return the node's plan with its prepare step, or marked as prepared.
 
     ``gaps`` says what each new host lacks, or None if it is prepared. Hosts that cannot be prepared
-    ahead of their turn are absent. ``recorded`` has those that an earlier run has begun to prepare.
+    ahead of their turn are absent, and their deployment does that work. ``recorded`` has those that
+    an earlier run has begun to prepare.
     """
     if node_plan.name not in gaps:
-        return _prepare_in_turn(node_plan)
+        return node_plan
     gap = gaps[node_plan.name]
     if gap is None:
         return replace(node_plan, is_prepared=True)
     # Until it has a Node, the states cannot find a host that is not in the pillar.
     if node_plan.adjustments.preparation is None or not is_in_pillar:
-        return _prepare_in_turn(node_plan)
+        return node_plan
     return add_prepare_step(replace(node_plan, was_prepared=node_plan.name in recorded), gap)
 
 
@@ -378,22 +376,6 @@ def add_prepare_step(node_plan: NodePlan, reason: str) -> NodePlan:
     steps = [*node_plan.steps, PlannedStep(PREPARE_STEP, reason)]
     steps.sort(key=lambda planned: EXPANSION_STEPS.index(planned.step))
     return replace(node_plan, steps=tuple(steps), prepares_ahead=True)
-
-
-def _prepare_in_turn(node_plan: NodePlan) -> NodePlan:
-    """Put the prepare step right before the deployment, if it cannot run ahead.
-
-    The deployment could do the same work, but programs rely on the step and its events.
-    """
-    # The software depends on the roles, and only the deploy step labels the Node with new ones.
-    if not node_plan.adjustments.has_preparation_sls or node_plan.role_change.added:
-        return node_plan
-    steps = []
-    for planned in node_plan.steps:
-        if planned.name == StepName.DEPLOY:
-            steps.append(PlannedStep(PREPARE_STEP, planned.reason))
-        steps.append(planned)
-    return replace(node_plan, steps=tuple(steps))
 
 
 def reason_to_drain(node: DeclaredNode) -> str | None:
