@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import pytest
@@ -48,18 +49,16 @@ def test_every_line_is_printable(lines: list[str]) -> None:
     )
 
 
-def test_text_names_source_of_each_part() -> None:
-    parts = (
-        sanitize_logs([build_log_entry("x", cut=True), build_log_entry(problem="empty")], 2) or []
-    )
-    data: LogsData = {
-        "node": "w-1",
-        "over": "ssh",
-        "lines": 2,
-        "notes": ["Salt timed out"],
-        "parts": parts,
-    }
-    assert render_logs(data) == (
-        "Logs of w-1, over SSH, at most 2 lines each\n\n- Salt timed out\n\n"
-        "== kubelet: journalctl (last lines)\nx\n\n== kubelet: journalctl\n(empty)"
-    )
+@pytest.mark.parametrize(
+    ("sent", "kept"), [([2, 3], [2, 3]), ([2], [1, 1]), ([2, 10**9], [1, 1]), ("ab", [1, 1])]
+)
+def test_only_plausible_counts_are_kept(sent: object, kept: list[int]) -> None:
+    [part] = sanitize_logs([build_log_entry("a", "b", times=sent, left_out="x")], 50) or []
+    assert (part["times"], part["left_out"]) == (kept, 0)
+
+
+def test_text_has_the_stopped_unit_first() -> None:
+    running = build_log_entry("up", times=[7], left_out=76, cut=True)
+    parts = sanitize_logs([running, build_log_entry(state=["stopped"], problem="empty")], 2) or []
+    text = render_logs(LogsData(node="w-1", over="ssh", lines=2, notes=["no Salt"], parts=parts))
+    assert re.search("(?s)SSH.*no Salt.*stopped.*empty.*7 times: up.*76", text)

@@ -19,7 +19,7 @@ SOURCE = Path(read_logs.__file__).read_text(encoding="utf-8")
 # Stand-ins that print UNIT.journal and UNIT.show. If UNIT.starting exists, the first call of
 # systemctl prints that instead.
 PROGRAMS = {
-    "journalctl": 'cat "$HOST/$2.journal" 2>/dev/null || echo "-- No entries --"',
+    "journalctl": 'cat "$HOST/$2.journal" 2>/dev/null; true',
     "systemctl": 'mv "$HOST/$2.starting" "$HOST/$2.once" 2>/dev/null && exec cat "$HOST/$2.once"; cat "$HOST/$2.show"',
 }
 
@@ -53,14 +53,12 @@ class FailedHost:
 
     def read_logs(self, python: str = sys.executable, **request: Any) -> list[dict[str, Any]]:
         """Run the script as the master does over SSH, and return the parts that it prints."""
-        sources = {
-            read_logs.MINION_LOG: str(self.directory / "minion.log"),
-            read_logs.POD_LOGS: str(self.directory / "pods"),
-        }
-        argument = json.dumps({"node": "cp-2", "sources": sources, **request})
+        source = SOURCE.replace(read_logs.MINION_LOG, str(self.directory / "minion.log"))
+        source = source.replace(read_logs.POD_LOGS, str(self.directory / "pods"))
+        argument = json.dumps({"node": "cp-2", "lines": 50, **request})
         process = subprocess.run(
             [python, *client.PYTHON_OPTIONS, argument],
-            input=SOURCE,
+            input=source,
             capture_output=True,
             text=True,
             timeout=60,
