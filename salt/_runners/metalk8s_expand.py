@@ -767,8 +767,8 @@ def status(follow=False, certificates=True, verbose=False):
     certificates
         Also query the minions for their certificates.
     verbose
-        Also print the kubeconfig's path and the cluster's settings, with their sources. The JSON
-        always has them.
+        Also print the whole overview, the certificates that do not expire soon, the saltenvs, the
+        kubeconfig's path and the cluster's settings with their sources. The JSON always has them.
 
     CLI Example:
 
@@ -802,7 +802,7 @@ def stop(wait_s=0):
 
 
 @_boundary(read_only=True)
-def health(nodes=None, profiles=None, probe=False):
+def health(nodes=None, profiles=None, probe=False, verbose=False):
     """
     Check the cluster and its declared nodes: API, etcd, Nodes, static Pods, CoreDNS, certificates.
 
@@ -820,6 +820,9 @@ def health(nodes=None, profiles=None, probe=False):
         Select only nodes with these profiles, as a list or comma-separated.
     probe
         Also run the Pod test of ``expand`` on each Ready node. No node is cordoned.
+    verbose
+        Also print the whole overview, the certificates that expire first, and the last runs. The
+        JSON always has them.
 
     CLI Example:
 
@@ -828,7 +831,7 @@ def health(nodes=None, profiles=None, probe=False):
         salt-run metalk8s_expand.health
         salt-run metalk8s_expand.health probe=True
     """
-    return health_command.health(_context(), nodes, profiles, probe)
+    return health_command.health(_context(), nodes, profiles, probe, verbose)
 
 
 @_boundary(read_only=True)

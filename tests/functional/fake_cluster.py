@@ -46,7 +46,7 @@ def install() -> None:
         return FakeCluster(opts, FileKube(Path(opts["metalk8s_expand"]["kubeconfig"])))
 
     ClusterContext.from_opts = from_opts  # type: ignore[assignment,method-assign]
-    certificates_inspection.inspect_master_certificate = lambda kubeconfig, context, clock: {}  # type: ignore[assignment]
+    certificates_inspection.inspect_master_certificate = lambda kubeconfig, context, clock: None
 
 
 if __name__ == "__main__":

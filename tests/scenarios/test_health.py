@@ -47,11 +47,10 @@ def test_healthy_cluster_has_no_warning(cluster):
 
     assert (result["healthy"], result["warnings"], "retcode" in result) == (True, [], False)
     assert (result["nodes"], result["checked"]) == (3, 3)
-    for part in ("4 of 4 ready", "kubelet-client", "succeeded", "Healthy", "Not tested"):
-        assert part in text
+    assert text.index("Not tested") < text.index("Healthy")
 
 
-def test_all_problems_are_reported_together_below_the_overview(cluster, caplog):
+def test_all_problems_are_reported_together(cluster, caplog):
     cluster.cordon("w-2")
     cluster.declare("w-3", "w-4")
     cluster.kube.coredns["status"] = {}
@@ -67,9 +66,18 @@ def test_all_problems_are_reported_together_below_the_overview(cluster, caplog):
         ("node-not-registered", "w-4"),
     }
     assert f"{PREFIX}expand" in result["error"]["hint"]
-    assert text.index(" of 4 ready") < text.index("Error: ")
     assert "w-3, w-4 (2 nodes)" in text
     assert "health: the cluster is unhealthy" in caplog.text
+
+
+def test_text_starts_with_the_error_and_details_need_verbose(cluster):
+    cluster.cordon("w-2")
+
+    brief = show(cluster, "health")
+
+    assert brief.startswith("Error: ")
+    for detail in ("kubelet-client", "4 of 4 ready", "succeeded"):
+        assert (detail in brief, detail in show(cluster, "health verbose=True")) == (False, True)
 
 
 def test_problem_has_its_code_and_node_beside_its_text(cluster):

@@ -5,10 +5,15 @@ from pathlib import Path
 import mock
 import pytest
 
+from metalk8s_expand.cluster.certificates import collection
+from metalk8s_expand.deployments.cluster_wide import saltenv_inspector
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
 from metalk8s_expand.platform.salt import cache
+from metalk8s_expand.runs.locking import rules
 from tests.fakes import journal
+from tests.fakes.minions import certificate
+from tests.fakes.nodes import READY
 from tests.simulation.cluster import PREFIX, STANDALONE
 from tests.simulation.examples import (
     NODES,
@@ -65,8 +70,8 @@ class TestNodes:
         assert nodes["w-1"]["certificates"] == result["certificates"]["boot"] == expiry
         assert (nodes["w-3"]["certificates"], "w-3" in result["certificates"]) == (None, False)
         assert nodes["infra-1"]["certificates"]["unknown"]
-        text = show(cluster, "status")
-        assert text.index("3 of 5 ready") < text.index("not registered")
+        text = show(cluster, "status verbose=True")
+        assert text.index("3 of 5 ready") < text.index("w-4 node not registered")
         assert "kubelet-client 2027-01-01T00:00:00Z 300" in text
 
     def test_no_minion_is_asked_without_certificates(self, cluster):
@@ -96,6 +101,7 @@ class TestNodes:
             if "endpointslices" in request or "deployments" in request:
                 raise UnreachableError("GET returned 403: forbidden", cause=FORBIDDEN)
 
+        known = read_status(cluster)["overview"]
         cluster.kube.fail = reject
         cluster.etcd.set_reachable(False)
 
@@ -105,7 +111,19 @@ class TestNodes:
             key for key in ("api_servers", "dns", "etcd", "lock") if overview[key]["unknown"]
         ]
         assert (unknown, overview["nodes"]["total"]) == (["api_servers", "dns", "etcd"], 4)
-        assert "403" in show(cluster, "status")
+        assert [set(overview[key]) for key in unknown] == [set(known[key]) for key in unknown]
+        assert (overview["etcd"]["failures"], "403" in show(cluster, "status")) == (None, True)
+
+    def test_only_ready_dns_pods_that_stay_are_counted(self, cluster):
+        cluster.kube.coredns["spec"]["selector"] = {"matchLabels": {"k8s-app": "kube-dns"}}
+        for name, status, more in (("w-1", READY, {}), ("w-2", {}, {}), ("boot", READY, {"deletionTimestamp": "now"})):  # fmt: skip
+            metadata = {"name": f"dns-{name}", "labels": {"k8s-app": "kube-dns"}, **more}
+            pod = {"metadata": metadata, "spec": {"nodeName": name}, "status": status}
+            cluster.kube.put("/api/v1/namespaces/kube-system/pods", pod)
+
+        dns = read_status(cluster)["overview"]["dns"]
+
+        assert (dns["ready"], dns["nodes"], dns["unknown"]) == (1, ["w-1"], None)
 
     def test_requests_do_not_grow_with_the_cluster(self, cluster):
         few, many = [], []
@@ -117,6 +135,35 @@ class TestNodes:
         read_status(cluster)
 
         assert len(few) == len(many)
+
+
+class TestText:
+    def test_details_need_verbose(self, cluster):
+        brief, verbose = show(cluster, "status"), show(cluster, "status verbose=True")
+
+        for detail in (cluster.saltenv, "kubelet-client", "API proxies", "Kubeconfig"):
+            assert (detail in brief, detail in verbose) == (False, True), detail
+
+    def test_deployment_is_not_rendered_for_text_that_omits_it(self, cluster):
+        with mock.patch.object(saltenv_inspector, "ChildCall", side_effect=AssertionError):
+            assert "4 of 4 ready" in show(cluster, "status")
+
+    def test_problems_come_first(self, cluster):
+        cluster.cordon("w-2")
+        cluster.minions.answers["w-1", collection.FUNCTION] = certificate(20)("w-1")
+
+        text = show(cluster, "status")
+
+        assert text.index("kubectl uncordon w-2") < text.index("4 of 4 ready")
+        assert text.count("kubelet-client") == 1
+
+    def test_lock_has_its_run_and_no_microseconds(self, cluster):
+        hold_lock(cluster, "w-1")
+        lease = rules.parse_lease(cluster.context.leases().get())
+
+        text = show(cluster, "status")
+
+        assert (lease.run in text, lease.renewed in text) == (True, False)
 
 
 class TestConfiguration:

@@ -1,7 +1,4 @@
-"""Implement ``health``: check the cluster and report all of its problems at once.
-
-``deployments/health/verification.py`` says what makes a node healthy.
-"""
+"""Implement ``health``: check the cluster, and report all of its problems at once."""
 
 from __future__ import annotations
 
@@ -14,10 +11,15 @@ from metalk8s_expand.platform.messages import serialize_details, serialize_texts
 
 
 def health(
-    ctx: CommandContext, nodes: Names = None, profiles: Names = None, probe: bool = False
+    ctx: CommandContext,
+    nodes: Names = None,
+    profiles: Names = None,
+    probe: bool = False,
+    verbose: bool = False,
 ) -> Result:
     request, _ = parse_all(
-        lambda: ExpandRequest.parse(nodes, profiles), lambda: validate_flags(probe=probe)
+        lambda: ExpandRequest.parse(nodes, profiles),
+        lambda: validate_flags(probe=probe, verbose=verbose),
     )
     settings = ctx.settings()
     result = check_health(ctx.cluster, settings, request.selection, ctx.clock, ctx.progress, probe)
@@ -36,4 +38,4 @@ def health(
     }
     if result.error:
         data |= {"retcode": result.error.retcode, "error": result.error.as_dict()}
-    return ctx.render(lambda _: render_health(result), data)
+    return ctx.render(lambda _: render_health(result, verbose), data)

@@ -1,95 +1,57 @@
-"""Inspect this host's certificates, and restart the kubelet if it still serves an old one.
-
-Renewing a file is not enough: a process keeps using the old certificate until it reloads the file.
-"""
+"""Inspect this host's certificates, and make its ports serve the renewed ones."""
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TypedDict
+from typing import Any
 
-from metalk8s_expand.cluster.certificates import signing_policies, x509
+from metalk8s_expand.cluster.certificates import signing_policies as policies
+from metalk8s_expand.cluster.certificates import x509
 from metalk8s_expand.cluster.certificates.expiry import (
-    KUBECONFIG,
-    MASTER,
     CertificateEntry,
     NodeCertificates,
-    find_stale_ports,
+    find_port_problems,
 )
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import DeployError
-from metalk8s_expand.platform.messages import Command, Hint
+from metalk8s_expand.platform.messages import Command, Hint, Problem
 from metalk8s_expand.platform.remote import host_facts, read_certificates
 
-log = logging.getLogger(__name__)
-
-# The systemd units that need a restart to serve a renewed certificate, by purpose. All other
-# processes reload the file. Before 1.35, the kubelet serves the new certificate only to clients
-# that connect by name, but API servers connect by address.
-_UNITS_TO_RESTART: Mapping[str, str] = {"kubelet-server": "kubelet"}
-_LOG_LOCATION = Hint(Command("journalctl --unit kubelet"), ", and /var/log/pods on the node")
-
-
-class Locations(TypedDict):
-    """Where a host keeps and serves certificates. Certificate paths have no file extension."""
-
-    # The PKI directory. Every certificate below it is reported.
-    directory: str
-    # The purposes of the known certificates in that directory, by path.
-    purposes: dict[str, str]
-    # The paths of the certificates that only some hosts have, by purpose.
-    optional: dict[str, str]
-    # The paths of the kubeconfigs, by the purpose of their client certificate.
-    kubeconfigs: dict[str, str]
-    # The ports that serve certificates, by purpose.
-    ports: dict[str, int]
+KUBELET_SERVER = "kubelet-server"
 
 
 def build_locations(
-    directory: str = signing_policies.PKI, ports: Mapping[str, int] = signing_policies.PORTS
-) -> Locations:
-    pki_directory = Path(directory)
-    etc_directory = pki_directory.parent.parent
-    purposes = {
-        str(pki_directory / Path(path).relative_to(signing_policies.PKI)): purpose
-        for purpose, path in signing_policies.PATHS.items()
-        if Path(path).is_relative_to(signing_policies.PKI)
+    directory: str = policies.PKI, ports: Mapping[str, int] = policies.PORTS
+) -> dict[str, Any]:
+    """Return the ``locations`` that ``read_certificates.read_material`` takes."""
+    pki = Path(directory)
+    etc = pki.parent.parent
+    purposes = {str(pki / name): name for name in policies.AUTHORITIES}
+    for purpose, path in policies.PATHS.items():
+        if Path(path).is_relative_to(policies.PKI):
+            purposes[str(pki / Path(path).relative_to(policies.PKI))] = purpose
+    of_addons = {**policies.METALK8S_CERTIFICATES, **policies.METALK8S_AUTHORITIES}
+    optional = {purpose: str(etc / name) for purpose, name in of_addons.items()}
+    return {
+        "directory": directory,
+        "purposes": purposes,
+        "optional": {policies.SALT_API: policies.SALT_API_PATH, **optional},
+        "kubeconfigs": {purpose: str(etc / name) for purpose, name in policies.KUBECONFIGS.items()},
+        "ports": dict(ports),
     }
-    purposes.update({str(pki_directory / name): name for name in signing_policies.AUTHORITIES})
-    optional = {signing_policies.SALT_API: signing_policies.SALT_API_PATH}
-    for purpose, name in {
-        **signing_policies.METALK8S_CERTIFICATES,
-        **signing_policies.METALK8S_AUTHORITIES,
-    }.items():
-        optional[purpose] = str(etc_directory / name)
-    return Locations(
-        directory=directory,
-        purposes=purposes,
-        optional=optional,
-        kubeconfigs={
-            purpose: str(etc_directory / name)
-            for purpose, name in signing_policies.KUBECONFIGS.items()
-        },
-        ports=dict(ports),
-    )
 
 
 def inspect_certificates(
     expected: Mapping[str, str],
     address: str = "",
-    directory: str = signing_policies.PKI,
-    ports: Mapping[str, int] = signing_policies.PORTS,
+    directory: str = policies.PKI,
+    ports: Mapping[str, int] = policies.PORTS,
     *,
     clock: Clock,
 ) -> dict[str, CertificateEntry]:
-    """Return all certificates that this host has or should have, by purpose or else by path.
-
-    ``expected`` maps each purpose to a path without the file extension. This also connects to
-    ``ports`` at the node's ``address``, to see which certificates they serve.
-    """
-    public_material = read_certificates.read_material(
+    """Return the certificates that this host has or should have, by purpose or else by path."""
+    material = read_certificates.read_material(
         build_locations(directory, ports),
         expected,
         address,
@@ -97,31 +59,22 @@ def inspect_certificates(
         x509.derive_public_key,
         host_facts.find_listeners,
     )
-    entries = x509.interpret_material(public_material)
-    log.debug("Inspected %d certificates and %d ports", len(entries), len(public_material["ports"]))
-    return entries
+    return x509.interpret_material(material)
 
 
 def inspect_master_certificate(
     kubeconfig: str, context: str | None, clock: Clock
-) -> dict[str, dict[str, CertificateEntry]]:
-    """Return the details of the client certificate in the Salt master's kubeconfig.
-
-    The result has the form ``{MASTER: {KUBECONFIG: entry}}``, so that it can be merged with the
-    certificates of the nodes. It is empty if there is no such certificate, or if the file is in
-    ``/etc/kubernetes/pki``, whose certificates the minion on the master's node already reports.
-    """
-    now = clock.now()
+) -> CertificateEntry | None:
+    """Return the client certificate of the Salt master's kubeconfig, if it has its own."""
     try:
         reading = read_certificates.read_client_certificate(Path(kubeconfig), context)
-        entry = x509.interpret_client_certificate(reading, now) if reading else None
+        entry = x509.interpret_client_certificate(reading, clock.now()) if reading else None
     except FileNotFoundError:
-        return {}
+        return None
     except (OSError, ValueError) as error:
-        return {MASTER: {KUBECONFIG: x509.build_unreadable_entry(kubeconfig, error)}}
-    if entry is None or entry["path"].startswith(f"{signing_policies.PKI}/"):
-        return {}
-    return {MASTER: {KUBECONFIG: entry}}
+        return x509.build_unreadable_entry(kubeconfig, error)
+    # The minion on the master's node reports the files in the PKI directory.
+    return None if entry and entry["path"].startswith(f"{policies.PKI}/") else entry
 
 
 def reload_certificates(
@@ -132,31 +85,30 @@ def reload_certificates(
     *,
     clock: Clock,
 ) -> dict[str, str]:
-    """Restart the kubelet if necessary, then wait until every port serves its current certificate.
+    """Wait until every port serves its current certificate, and return the state's ``changes``.
 
-    Return the ``changes`` for the Salt state; with ``test``, do nothing else.
+    Only the kubelet needs a restart: before 1.35, it serves a new certificate only to clients that
+    connect by name, but API servers connect by address. The other programs reload the file.
     """
-    entries = inspect()
-    stale_units = [
-        unit
-        for purpose, unit in _UNITS_TO_RESTART.items()
-        if purpose in entries and find_stale_ports({purpose: entries[purpose]})
-    ]
-    changes = dict.fromkeys(stale_units, "restarted")
+    is_stale = bool(find_port_problems(KUBELET_SERVER, inspect().get(KUBELET_SERVER, {})))
+    changes = {"kubelet": "restarted"} if is_stale else {}
     if test:
         return changes
+    if is_stale:
+        restart("kubelet")
 
-    for unit in stale_units:
-        log.debug("Restarting %s, which does not serve the certificate on disk", unit)
-        restart(unit)
+    def check_ports() -> list[Problem]:
+        entries = inspect()
+        return [each for name in entries for each in find_port_problems(name, entries[name])]
+
     wait = Wait(
         "every port to serve the certificate on the disk",
         timeout,
         interval=2,
         hint="read the log of the process that serves the port",
-        log=_LOG_LOCATION,
+        log=Hint(Command("journalctl --unit kubelet"), ", and /var/log/pods on the node"),
         error=DeployError,
         code="certificate-not-served",
     )
-    wait_until(wait, lambda: find_stale_ports(inspect()), clock)
+    wait_until(wait, check_ports, clock)
     return changes

@@ -1,5 +1,5 @@
-"""Read and render the results of ``status``, ``health`` and ``logs``.
+"""Read and render what ``status``, ``health`` and ``logs`` show.
 
-Start at ``reader``, which fetches the cluster's objects for ``overview`` to summarize.
-``health`` and ``commands/status.py`` assemble the ``results``, and ``render`` prints them.
+``commands/status.py`` and ``health`` start from the ``overview``, and build one of the ``results``,
+which ``render`` prints.
 """

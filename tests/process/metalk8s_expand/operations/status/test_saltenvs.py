@@ -144,9 +144,9 @@ def test_text_has_a_line_for_each_saltenv_even_if_a_process_dies(metalk8s):
     metalk8s.opts["__cli"] = "salt-run"
 
     with mock.patch.object(saltenv_inspector, "inspect_deployment", inspect):
-        text = metalk8s.call("status", certificates=False)["text"]
+        text = metalk8s.call("status", certificates=False, verbose=True)["text"]
 
-    _, working, failed = text.split("\n- metalk8s-")
+    _, working, failed = text.partition("\nKubeconfig")[0].split("\nSaltenv metalk8s-")
     assert "unknown" not in working
     assert "learner" in working
     assert "killed" in failed

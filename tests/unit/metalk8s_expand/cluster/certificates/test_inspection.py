@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import json
 import ssl
 import threading
@@ -16,7 +15,7 @@ import pytest
 
 from metalk8s_expand.cluster.certificates import inspection as certificates_inspection
 from metalk8s_expand.cluster.certificates import signing_policies
-from metalk8s_expand.cluster.certificates.expiry import DAY_S, ExpiryThresholds, find_problems
+from metalk8s_expand.cluster.certificates.expiry import DAY_S, ExpiryThresholds, judge
 from metalk8s_expand.cluster.certificates.inspection import reload_certificates
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import DeployError
@@ -96,7 +95,7 @@ def test_observed_reports_files_and_served_certificates(host: Host) -> None:
     assert 0 < entry["seconds_left"] <= DAY_S
     assert entry["served"]["not_after"] == entry["not_after"]
     assert (entries["ca"]["key"], "served" in entries["ca"]) == ("is missing", False)
-    assert find_problems({"w-1": entries}, ExpiryThresholds(0, 0)) == []
+    assert judge({"w-1": entries}, ExpiryThresholds(0, 0)) == ([], [])
 
 
 def test_certificate_of_salt_api_is_reported(host: Host) -> None:
@@ -105,7 +104,7 @@ def test_certificate_of_salt_api_is_reported(host: Host) -> None:
     with mock.patch.object(signing_policies, "SALT_API_PATH", path):
         entry = host.inspect()["salt-api"]
         assert entry["path"] == f"{path}.crt"
-        [problem] = find_problems({"boot": {"salt-api": entry}}, ExpiryThresholds(400, 400))
+        [problem], _ = judge({"boot": {"salt-api": entry}}, ExpiryThresholds(400, 400))
         assert "certificate salt-api of boot" in str(problem)
 
 
@@ -184,70 +183,3 @@ def test_process_that_reloads_its_file_is_not_restarted(clock: FakeClock) -> Non
 
     assert reload_certificates(inspect, pytest.fail, 60, clock=clock) == {}
     assert clock.now() == 1004
-
-
-class TestMaster:
-    """The client certificate of the master for the API."""
-
-    def kubeconfig(self, directory: Path, user: dict[str, str]) -> str:
-        context = {"name": "c", "context": {"cluster": "x", "user": "u"}}
-        config = {
-            "current-context": "c",
-            "contexts": [context],
-            "users": [{"name": "u", "user": user}],
-        }
-        (directory / "salt.conf").write_text(json.dumps(config))
-        return str(directory / "salt.conf")
-
-    def test_certificate_is_found_embedded_or_in_file(self, host: Host) -> None:
-        text = base64.b64encode(Path(f"{host.path}.crt").read_bytes()).decode()
-        embedded = certificates_inspection.inspect_master_certificate(
-            self.kubeconfig(host.directory, {"client-certificate-data": text}), None, Clock()
-        )
-        beside = certificates_inspection.inspect_master_certificate(
-            self.kubeconfig(host.directory, {"client-certificate": "kubelet-server.crt"}),
-            None,
-            Clock(),
-        )
-        for found in (embedded, beside):
-            assert (
-                found["(this master)"]["kubeconfig"]["subject"]
-                == "CN=system:node:w-1,O=system:nodes"
-            )
-            assert find_problems(found, ExpiryThresholds(0, 0)) == []
-            assert "see docs/restrict-kubeconfig.md" in str(
-                find_problems(found, ExpiryThresholds(7, 30))[0]
-            )
-
-    def test_certificate_reported_by_node_or_missing_is_skipped(self, host: Host) -> None:
-        assert (
-            certificates_inspection.inspect_master_certificate(
-                self.kubeconfig(host.directory, {"token": "secret"}), None, Clock()
-            )
-            == {}
-        )
-        assert (
-            certificates_inspection.inspect_master_certificate(
-                str(host.directory / "absent"), None, Clock()
-            )
-            == {}
-        )
-
-    @pytest.mark.parametrize(
-        "text",
-        [
-            "",
-            "[]",
-            "a: {",
-            "current-context: c\ncontexts: []",
-            "{current-context: c, contexts: null}",
-        ],
-    )
-    def test_no_kubeconfig(self, tmp_path: Path, text: str) -> None:
-        (tmp_path / "salt.conf").write_text(text)
-        entries = certificates_inspection.inspect_master_certificate(
-            str(tmp_path / "salt.conf"), None, Clock()
-        )
-        assert "it cannot be read: it is not a kubeconfig" in str(
-            find_problems(entries, ExpiryThresholds())[0]
-        )

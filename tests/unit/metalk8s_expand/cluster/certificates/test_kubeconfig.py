@@ -12,8 +12,9 @@ import yaml
 
 from metalk8s_expand.cluster.certificates import expiry
 from metalk8s_expand.cluster.certificates import inspection as certificates_inspection
-from metalk8s_expand.cluster.certificates.expiry import find_format_error
+from metalk8s_expand.cluster.certificates.collection import collect_certificates
 from metalk8s_expand.platform.clock import Clock
+from tests.fakes.minions import FakeMinions
 from tests.integration.pki import Authority
 
 NO_LIMITS = expiry.ExpiryThresholds(0, 0)
@@ -55,8 +56,20 @@ class Host:
         answer = certificates_inspection.inspect_certificates(
             {}, directory=str(self.pki), ports={}, clock=Clock()
         )
-        assert find_format_error(answer) is None
+        assert answer.items() <= collect({"w-1": answer})["w-1"].items()
         return answer
+
+
+def collect(answers: dict[str, Any], master: Any = None) -> Any:
+    return collect_certificates(FakeMinions(answers), dict.fromkeys(answers), master)  # type: ignore[arg-type]
+
+
+def find_problems(by_node: Any, limits: expiry.ExpiryThresholds) -> list[Any]:
+    return expiry.judge(by_node, limits)[0]
+
+
+def inspect_master(path: Path) -> Any:
+    return certificates_inspection.inspect_master_certificate(str(path), None, Clock())
 
 
 def encode(*paths: Path) -> str:
@@ -88,8 +101,8 @@ def test_embedded_certificate_is_checked_and_its_key_stays_secret(host: Host, na
 
     assert set(answer) == {"ca", purpose}
     assert (answer[purpose]["path"], answer[purpose]["key"]) == (str(host.etc / name), "fits")
-    assert len(expiry.find_problems({"w-1": answer}, TWO_DAYS)) == 2
-    assert expiry.find_problems({"w-1": answer}, NO_LIMITS) == []
+    assert len(find_problems({"w-1": answer}, TWO_DAYS)) == 2
+    assert find_problems({"w-1": answer}, NO_LIMITS) == []
     assert user["client-key-data"][40:80] not in json.dumps(answer)
 
 
@@ -111,8 +124,8 @@ def test_other_certificate_of_metalk8s_counts_only_on_the_bootstrap_node(
     answer = host.inspect()
     bootstrap = {**answer, "salt-api": {"path": "salt-api.crt", "seconds_left": 1e9}}
 
-    assert len(answer) == len(expiry.find_problems({"boot": bootstrap}, TWO_DAYS)) == 2
-    assert len(expiry.find_problems({"w-1": answer}, TWO_DAYS)) == 1
+    assert len(answer) == len(find_problems({"boot": bootstrap}, TWO_DAYS)) == 2
+    assert len(find_problems({"w-1": answer}, TWO_DAYS)) == 1
 
 
 def test_ca_of_an_addon_needs_no_key(host: Host) -> None:
@@ -121,7 +134,7 @@ def test_ca_of_an_addon_needs_no_key(host: Host) -> None:
     answer = host.inspect()
 
     assert "dex-ca" in answer
-    assert expiry.find_problems({"cp-1": answer}, NO_LIMITS) == []
+    assert find_problems({"cp-1": answer}, NO_LIMITS) == []
 
 
 def test_files_that_a_kubeconfig_refers_to_are_reported_once(host: Host) -> None:
@@ -157,7 +170,7 @@ def test_key_of_another_certificate_is_a_problem(host: Host) -> None:
     answer = host.inspect()
 
     assert answer["kubelet.conf"]["key"] == "is another's"
-    assert len(expiry.find_problems({"w-1": answer}, NO_LIMITS)) == 1
+    assert len(find_problems({"w-1": answer}, NO_LIMITS)) == 1
 
 
 @pytest.mark.parametrize(
@@ -184,18 +197,34 @@ def test_damaged_kubeconfig_is_a_problem_that_quotes_nothing(host: Host, text: b
 
     answer = host.inspect()
 
-    assert len(expiry.find_problems({"w-1": answer}, NO_LIMITS)) == 1
+    assert len(find_problems({"w-1": answer}, NO_LIMITS)) == 1
     assert "SECRET" not in json.dumps(answer)
 
 
-def test_masters_kubeconfig_is_one_problem_although_it_is_read_twice(host: Host) -> None:
+def test_masters_certificate_is_added_unless_a_node_reports_it(host: Host) -> None:
     host.embed("salt/master-kubeconfig.conf")
-    master = certificates_inspection.inspect_master_certificate(
-        str(host.etc / "salt/master-kubeconfig.conf"), None, Clock()
-    )
-    node = {"boot": host.inspect()}
+    master = inspect_master(host.etc / "salt/master-kubeconfig.conf")
 
-    assert expiry.find_problems({**node, **master}, TWO_DAYS) == expiry.find_problems(
-        node, TWO_DAYS
-    )
-    assert len(expiry.find_problems(master, TWO_DAYS)) == 1
+    assert list(collect({"boot": host.inspect()}, master)) == ["boot"]
+    [problem] = find_problems(collect({}, master), TWO_DAYS)
+    assert (problem.code, problem.node) == ("certificate-expiring", expiry.MASTER)
+    assert "docs/restrict-kubeconfig.md" in problem.text
+
+
+def test_master_may_have_its_certificate_in_a_file_or_have_none(host: Host) -> None:
+    host.authority.sign(host.etc / "salt/client", "master")
+    host.write("salt/file.conf", {"client-certificate": "client.crt"}, {})
+    host.write("salt/token.conf", {"token": "secret"}, {})
+
+    assert inspect_master(host.etc / "salt/file.conf")["subject"] == "CN=master"
+    assert inspect_master(host.etc / "salt/token.conf") is None
+    assert inspect_master(host.etc / "absent") is None
+
+
+@pytest.mark.parametrize("text", ["", "[]", "a: {", "{current-context: c, contexts: null}"])
+def test_damaged_kubeconfig_of_the_master_is_a_problem(tmp_path: Path, text: str) -> None:
+    (tmp_path / "salt.conf").write_text(text)
+
+    [problem] = find_problems(collect({}, inspect_master(tmp_path / "salt.conf")), NO_LIMITS)
+
+    assert problem.code == "certificates-unknown"
