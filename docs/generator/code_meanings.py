@@ -304,6 +304,9 @@ MEANINGS = {
     "machine-id-duplicate": "Another host or Node has the same machine ID.",
     "machine-id-missing": "The host has no machine ID.",
     "master-option-ignored": "A master option is misspelled, or has two different values.",
+    "may-join-early": (
+        "The reactor or a queued request can add these prepared hosts before you run `expand`."
+    ),
     "member-removal-failed": "etcd did not remove the node's member in time.",
     "member-still-present": "The host was not wiped because etcd may still have a member on it.",
     "member-without-node": "An etcd member has no Node with the etcd role.",

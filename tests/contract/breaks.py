@@ -17,8 +17,6 @@ BREAKS: list[str] = [
     "steps budgets",
     "error_codes staying-pods-lost",
     "plan reboot_slow_worker_with_data",
-    # The guide to preparation says to turn the reactor off.
-    "error_codes may-join-early",
 ]
 
 

@@ -23,6 +23,7 @@ from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.expansion.steps import PREPARE_STEP
 from metalk8s_expand.operations.preflight.cluster_checks import check_cluster
 from metalk8s_expand.operations.preflight.render import render_preflight
+from metalk8s_expand.operations.queue.diagnosis import predict_early_joins
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.console.messages import group_rows, render_warnings
@@ -120,7 +121,9 @@ def _compute_plan(
         preview_command=request.build_preview_command("prepare", dry_run=True),
     )
     limited = planner.limit_to_master_capacity(cluster, plan, plan.preparing)
-    warnings = [limited.capacity_warning] if limited.capacity_warning else []
+    warnings = predict_early_joins(cluster.opts, cluster.kube, [*plan.preparing, *prepared])
+    if limited.capacity_warning:
+        warnings.append(limited.capacity_warning)
     return replace(
         plan,
         max_parallel=limited.max_parallel,

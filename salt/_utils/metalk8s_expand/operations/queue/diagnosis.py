@@ -1,9 +1,9 @@
-"""Detect a Salt master that loses requests for nodes, or never processes them."""
+"""Detect a Salt master that loses requests for nodes, or processes them never or too early."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from metalk8s_expand.operations.queue.store import read_requests
@@ -23,8 +23,25 @@ def find_queue_problems(opts: Mapping[str, Any], kube: Kube, now: float) -> list
     return [*_find_missing_reactor_files(opts), *_find_waiting_requests(kube, now)]
 
 
+def predict_early_joins(opts: Mapping[str, Any], kube: Kube, names: Sequence[str]) -> list[Problem]:
+    """Warn if a request could add these hosts before their maintenance window."""
+    messages = []
+    if names and _list_reactor_files(opts):
+        messages.append(
+            f"the reactor is on, so an event from any minion can add {format_first_names(names)}"
+            " before you run expand; to prevent that, turn it off with install --no-reactor"
+        )
+    if names and (queued := sorted(read_requests(kube).keys() & set(names))):
+        messages.append(f"queued requests add {format_first_names(queued)} when work runs next")
+    return [Problem("may-join-early", message) for message in messages]
+
+
+def _list_reactor_files(opts: Mapping[str, Any]) -> list[tuple[str, str]]:
+    return sorted(set(_REACTOR_FILE.findall(str(opts.get("reactor")))))
+
+
 def _find_missing_reactor_files(opts: Mapping[str, Any]) -> Iterator[Problem]:
-    for path, named_saltenv in sorted(set(_REACTOR_FILE.findall(str(opts.get("reactor"))))):
+    for path, named_saltenv in _list_reactor_files(opts):
         saltenv = named_saltenv or "base"
         try:
             if not FileServer(opts).has_file(path, saltenv):

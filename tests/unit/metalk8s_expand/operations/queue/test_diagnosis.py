@@ -37,4 +37,4 @@ def test_request_that_nothing_processes(metalk8s):
     metalk8s.wait(diagnosis.MAX_PICKUP_DELAY_S + 1)
 
     [problem] = find_problems(metalk8s)
-    assert [command.function for command in problem.commands] == ["work"]
+    assert [command.text for command in problem.commands] == ["salt-run metalk8s_expand.work"]
