@@ -1,4 +1,4 @@
-"""The host script probes its addresses on a link between two network namespaces."""
+"""The facts script tests its addresses on a link between two network namespaces."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_only_another_machine_is_a_duplicate(setup: str, expected: list[tuple[st
     cluster = hosts.cluster_with(workload_plane=("192.0.2.0/24",))
     request = {
         "arp": build_request(hosts.node(), cluster, Thresholds())["arp"],
-        "sources": {"/etc/resolv.conf": "/dev/null"},
+        "only": ["address_conflicts"],
     }
     program = PROGRAM.format(setup=NETWORK + setup, request=request)
 

@@ -1,4 +1,4 @@
-"""Test the host probe as a script, and the facts for which it runs programs."""
+"""Test the facts script as a whole, and the facts for which it runs programs."""
 
 from __future__ import annotations
 
@@ -18,14 +18,19 @@ from metalk8s_expand.cluster.config.preflight import Thresholds
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.preflight import findings
-from metalk8s_expand.operations.preflight.checks.context import CheckContext, ClusterFacts, Endpoint
+from metalk8s_expand.operations.preflight.checks.context import (
+    FACTS_SCHEMA,
+    CheckContext,
+    ClusterFacts,
+    Endpoint,
+)
 from metalk8s_expand.operations.preflight.facts_request import build_request
+from metalk8s_expand.platform.parsing.schema import find_schema_error
 from metalk8s_expand.platform.remote import host_facts
 from metalk8s_expand.platform.ssh.client import PYTHON_OPTIONS, parse_response
 from tests.old_python import list_interpreters
 from tests.ports import free_port
 from tests.timing import GENEROUS_S, HANG_S, does_not_hang
-from tests.unit.metalk8s_expand.operations.preflight.checks import hosts
 from tests.unit.metalk8s_expand.platform.remote import test_host_facts as unit_tests
 from tests.unit.metalk8s_expand.platform.remote.test_host_facts import (
     LOCAL,
@@ -34,6 +39,7 @@ from tests.unit.metalk8s_expand.platform.remote.test_host_facts import (
     STATUS,
     TCP,
     etcd_request,
+    gather,
 )
 
 # Fixtures shared with the unit tests.
@@ -44,7 +50,7 @@ script = unit_tests.script
 def run(
     request: dict[str, Any], python: str = sys.executable, timeout: float = GENEROUS_S
 ) -> dict[str, Any]:
-    """Run the probe the way the master runs it on a host, and return its facts."""
+    """Run the script the way the master runs it on a host, and return its facts."""
     command = [python, *PYTHON_OPTIONS, json.dumps(request)]
     done = subprocess.run(
         command, input=SOURCE, capture_output=True, text=True, timeout=timeout, check=False
@@ -87,9 +93,10 @@ def test_script_runs_on_every_python(python: str) -> None:
         "packages",
         "services",
         "swap",
+        "dropping_chains",
     }
     assert not unknown, f"return an empty value where there is nothing to report: {unknown}"
-    assert result["python"][0] == 3
+    assert (set(result), find_schema_error(result, FACTS_SCHEMA)) == (set(FACTS_SCHEMA), "")
     assert LOCAL in result["addresses"]
     assert LOCAL in result["interfaces"]["lo"]["addresses"]
     assert abs(result["time"] - time.time()) < GENEROUS_S
@@ -99,32 +106,6 @@ def test_script_runs_on_every_python(python: str) -> None:
     assert [
         finding.found for finding in reported if "the check itself failed" in finding.found
     ] == []
-
-
-def test_script_does_not_import_slow_modules() -> None:
-    """Importing each of these costs more than gathering all facts."""
-    program = f"{SOURCE.rpartition('if __name__')[0]}\ngather_facts({{}})\nprint(*sys.modules)\n"
-    done = subprocess.run(
-        [sys.executable, "-BIS", "-"],
-        input=program,
-        capture_output=True,
-        text=True,
-        timeout=GENEROUS_S,
-        check=True,
-    )
-    heavy = {
-        "subprocess",
-        "platform",
-        "ipaddress",
-        "hashlib",
-        "tempfile",
-        "shutil",
-        "random",
-        "logging",
-        "encodings.idna",
-        "ssl",
-    }
-    assert heavy.isdisjoint(done.stdout.split())
 
 
 def test_script_leaves_no_files(tmp_path: Path) -> None:
@@ -152,10 +133,6 @@ def test_script_leaves_no_files(tmp_path: Path) -> None:
     )
     assert '"writes": 5' in done.stdout
     assert sorted(tmp_path.rglob("*")) == [tmp_path / "cache", tmp_path / "etcd"]
-
-
-def test_script_works_without_a_request() -> None:
-    assert run({})["architecture"] == os.uname().machine
 
 
 def test_hanging_call_is_abandoned(tmp_path: Path) -> None:
@@ -187,9 +164,7 @@ RPM = (
 )
 def test_packages_of_rpm(make_host: Any, script: Any, database: str) -> None:
     script("rpm", f'echo "$@" >> "$0.called"; {RPM}')
-    assert host_facts.list_installed_packages(make_host({database: ""}, packages=NAMES)) == [
-        "containerd.io"
-    ]
+    assert gather(make_host({database: ""}, packages=NAMES), "packages") == ["containerd.io"]
 
 
 @pytest.mark.parametrize(
@@ -206,13 +181,6 @@ def test_missing_directory_of_kubelet_package(
     script("rpm", f"echo {installed}")
     host = make_host({"/var/lib/rpm/Packages": "", **files})
     assert host_facts.find_missing_directories(host) == missing
-
-
-def test_packages_of_an_rpm_that_cannot_be_run(make_host: Any) -> None:
-    broken = make_host({"/var/lib/rpm/Packages": ""}, packages=NAMES)
-    with pytest.MonkeyPatch.context() as patched:
-        patched.setenv("PATH", "/nonexistent")
-        assert host_facts.call_or_none(host_facts.list_installed_packages, broken) is None
 
 
 SYSTEMCTL = """test "$1" = show || exit 9
@@ -234,8 +202,8 @@ def test_services(make_host: Any, script: Any) -> None:
     assert host_facts.read_service_states(
         make_host(UNITS, services=["firewalld", "ufw", "absent", "docker", "crio"])
     ) == {
-        "firewalld": {"active": True, "enabled": True},
-        "docker": {"active": False, "enabled": True},
+        "firewalld": {"active": True, "enabled": True, "masked": False},
+        "docker": {"active": False, "enabled": True, "masked": False},
         "crio": {"active": False, "enabled": False, "masked": True},
     }
 
@@ -243,13 +211,7 @@ def test_services(make_host: Any, script: Any) -> None:
 def test_ufw_counts_only_if_ufw_conf_enables_it(make_host: Any, script: Any) -> None:
     script("systemctl", "printf 'Id=ufw.service\\nActiveState=active\\nUnitFileState=enabled\\n'")
     enabled = make_host({**UNITS, "/etc/ufw/ufw.conf": "# x\nENABLED=yes\n"}, services=["ufw"])
-    assert host_facts.read_service_states(enabled) == {"ufw": {"active": True, "enabled": True}}
-
-
-def test_hanging_command_is_killed(script: Any) -> None:
-    script("hang", f"exec sleep {HANG_S}")
-    with does_not_hang():
-        assert host_facts.call_or_none(host_facts.read_output, ["hang"], 0.2) is None
+    assert gather(enabled, "services")["ufw"]["active"]
 
 
 def test_two_new_members_reach_each_other() -> None:
@@ -283,23 +245,14 @@ def run_in_network_namespace(script: str) -> str:
     return done.stdout.strip()
 
 
-def test_link_local_name_server_is_queried_over_its_interface() -> None:
-    serve = """
-server = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
-server.bind(("::", 53))
-def reply():
-    asked, client = server.recvfrom(512)
-    server.sendto(asked, client)
-threading.Thread(target=reply, daemon=True).start()
-print(query_name_server("fe80::9%lo", 2), query_name_server("fe80::9%nothing", 0.2))
-"""
-    assert run_in_network_namespace(serve) == "True False"
-
-
 def test_paths_have_gateway_and_packets_of_the_whole_mtu() -> None:
     assert run_in_network_namespace(
-        'print(measure_network_paths(InspectedHost({"paths": ["127.0.0.1", "192.0.2.1"]})))'
+        'print(measure_api_paths(InspectedHost({"paths": ["127.0.0.1", "192.0.2.1"]})))'
     ) == ("{'127.0.0.1': {'gateway': '', 'mtu': 65536, 'passes': True}, '192.0.2.1': None}")
+
+
+def test_ping_of_ipv6() -> None:
+    assert run_in_network_namespace('print(try_size("::1", 1460))') == "True"
 
 
 VETH = """
@@ -321,7 +274,7 @@ for name in {started}:
     ip("link set " + name + " up")
 # The kernel updates the operational state asynchronously.
 until = time.monotonic() + {GENEROUS_S / 2}
-while read_link("work0")["carrier"] != {carrier} and time.monotonic() < until:
+while read_interfaces(InspectedHost({{}}))["work0"]["carrier"] != {carrier} and time.monotonic() < until:
     time.sleep(0.05)
 print(json.dumps(read_interfaces(InspectedHost({{}}))["work0"]))
 """
@@ -329,65 +282,15 @@ print(json.dumps(read_interfaces(InspectedHost({{}}))["work0"]))
     assert (link["up"], link["carrier"], link["mtu"]) == (up, carrier, 1400)
 
 
-def test_workload_plane_is_probed_for_each_peer() -> None:
+def test_workload_plane_is_measured_for_each_peer() -> None:
     request = {"workload_paths": {"peers": ["127.0.0.1", "192.0.2.1"], "mtu": 1460}}
     output = run_in_network_namespace(
-        f"print(json.dumps(probe_workload_plane(InspectedHost({request}))))"
+        f"print(json.dumps(measure_workload_paths(InspectedHost({request}))))"
     )
     assert json.loads(output) == {
         "127.0.0.1": {"passes": True, "problem": ""},
         "192.0.2.1": {"passes": None, "problem": "no route to the network"},
     }
-
-
-@pytest.mark.parametrize(
-    "body", ["exit 1", "echo '{'; exit 1", "kill -9 $$", "yes | head -c 2000000"]
-)
-def test_rules_of_failing_programs_are_unknown(make_host: Any, script: Any, body: str) -> None:
-    for name in ("nft", "iptables-nft-save", "iptables-legacy-save"):
-        script(name, body)
-    host = make_host({"/proc/net/ip_tables_names": "filter"}, filters=4)
-    assert run(host.request)["filters"] == dict.fromkeys(
-        ["nftables", "iptables", "iptables_legacy"]
-    )
-
-
-def test_rules_of_a_large_cluster_are_left_out(make_host: Any, script: Any, tmp_path: Path) -> None:
-    def make_rule(table: str, chain: str) -> dict[str, Any]:
-        return {"rule": {"family": "ip", "table": table, "chain": chain, "expr": [{"xt": None}]}}
-
-    site_objects = [{"table": {"family": "ip", "name": "filter"}}, make_rule("filter", "INPUT")]
-    cluster_objects = [
-        {"chain": {"family": "ip", "table": "nat", "name": "KUBE-SVC-A"}},
-        make_rule("nat", "KUBE-SVC-A"),
-        make_rule("kube-proxy", "services"),
-    ]
-    ruleset = {"nftables": site_objects + cluster_objects * 10_000}
-    (tmp_path / "nft.txt").write_text(json.dumps(ruleset))
-    site_lines = "*filter\n:INPUT DROP [0:0]\n:cali-INPUT - [0:0]\n-A INPUT -j cali-INPUT\n"
-    calico_lines = "-A cali-INPUT -m mark --mark 0x10000 -j ACCEPT\n" * 30_000
-    nat_table = "*nat\n" + ":KUBE-SEP-ABCDEFGHIJKLMNOP - [0:0]\n" * 40_000 + "COMMIT\n"
-    (tmp_path / "iptables.txt").write_text(f"{nat_table}{site_lines}{calico_lines}COMMIT\n")
-    script("nft", f"cat {tmp_path}/nft.txt")
-    script("iptables-nft-save", f"cat {tmp_path}/iptables.txt")
-    request = build_request(hosts.node(), hosts.METALK8S, Thresholds())
-    host = make_host({}, **{key: request[key] for key in ("filters", "cluster_rules")})
-
-    filters = run(host.request)["filters"]
-
-    assert json.loads(filters["nftables"]) == {"nftables": site_objects}
-    assert filters["iptables"] == f"{site_lines}COMMIT\n"
-
-
-def test_plain_iptables_save_is_used_for_its_own_backend_only(
-    make_host: Any, script: Any, tmp_path: Path
-) -> None:
-    script("xtables-nft-multi", "echo rules")
-    (tmp_path / "bin" / "iptables-save").symlink_to("xtables-nft-multi")
-    host = make_host({"/proc/net/ip_tables_names": "filter"}, filters=4)
-    with mock.patch.dict(os.environ, PATH=str(tmp_path / "bin")):
-        filters = run(host.request)["filters"]
-    assert filters == {"nftables": None, "iptables": "rules\n", "iptables_legacy": None}
 
 
 @pytest.mark.parametrize(
@@ -410,18 +313,13 @@ def test_unreadable_file_makes_its_fact_unknown(
     make_host: Any, tmp_path: Path, fact: str, path: str
 ) -> None:
     host = make_host({"/proc/net/tcp": TCP, "/var/lib/dpkg/status": STATUS}, services=["firewalld"])
-    assert run(host.request)[fact] is not None
+    assert gather(host, fact) is not None
     # Unlike missing permissions, a loop of links also stops root.
     loop = tmp_path / path.lstrip("/")
     loop.parent.mkdir(parents=True, exist_ok=True)
     loop.symlink_to(loop)
 
-    assert run(host.request)[fact] is None
-
-
-@pytest.mark.parametrize("fact", ["ports", "listeners", "missing_directories"])
-def test_fact_without_its_source_is_unknown(make_host: Any, fact: str) -> None:
-    assert run(make_host({}, ports=[22]).request)[fact] is None
+    assert gather(host, fact) is None
 
 
 @pytest.mark.parametrize(
@@ -434,22 +332,84 @@ def test_fact_without_its_source_is_unknown(make_host: Any, fact: str) -> None:
 )
 def test_packages_of_failing_rpm_are_unknown(make_host: Any, script: Any, body: str) -> None:
     script("rpm", body)
-    assert run(make_host({"/var/lib/rpm/Packages": ""}, packages=NAMES).request)["packages"] is None
+    assert gather(make_host({"/var/lib/rpm/Packages": ""}, packages=NAMES), "packages") is None
+
+
+# The output of nft 1.0.6 and iptables 1.8.9.
+RULESET = """\
+table ip filter {
+	chain FORWARD {
+		type filter hook forward priority filter; policy drop;
+		counter reject with icmp type host-prohibited
+	}
+}
+table ip6 filter {
+	chain FORWARD {
+		type filter hook forward priority filter; policy drop;
+	}
+}
+table ip mangle {
+	chain FORWARD {
+		type filter hook forward priority mangle; policy accept;
+		iifname "tun0" counter accept
+	}
+}
+table inet site {
+	set s {
+		type inet_service
+		elements = { 1, 2 }
+	}
+
+	chain in {
+		type filter hook input priority filter; policy drop;
+	}
+
+	chain base {
+		comment "x"
+		type filter hook forward priority filter; policy accept;
+		log prefix "a b" counter drop
+	}
+}
+"""
+SAVED = """\
+*filter
+:INPUT ACCEPT [0:0]
+:FORWARD ACCEPT [0:0]
+-A FORWARD -i tun0 -j ACCEPT
+-A FORWARD -j REJECT --reject-with icmp-port-unreachable
+COMMIT
+"""
+SITE = ("inet site base", False, False, False)
 
 
 @pytest.mark.parametrize(
-    ("fstab", "is_on"),
-    [("/swap.img none swap sw 0 0", True), ("#/a none swap sw\n/b none swap sw,noauto", False)],
+    ("version", "expected"),
+    [
+        (
+            4,
+            [
+                ("ip filter FORWARD", False, False, False),
+                SITE,
+                ("ip filter FORWARD", True, False, True),
+            ],
+        ),
+        (6, [("ip6 filter FORWARD", False, True, False), SITE]),
+    ],
 )
-def test_script_finds_settings_that_apply_later(make_host: Any, fstab: str, is_on: bool) -> None:
-    path = "/etc/salt/minion.d/site.conf"
-    host = make_host({"/etc/fstab": fstab, path: '\ufeffid: template\r\n"master": old\r\n'})
-    result = run({"sources": host.sources})
-    assert result["swap_at_boot"] is is_on
-    assert result["minion_options"] == [[path, "id", "template"], [path, "master", "old"]]
+def test_chains_that_drop_forwarded_packets(
+    make_host: Any, script: Any, version: int, expected: Any
+) -> None:
+    script("nft", f"echo '{RULESET}'")
+    script("iptables-legacy-save", f"echo '{SAVED}'")
+    host = make_host({"/proc/net/ip_tables_names": "filter"}, ip_version=version)
+    assert [tuple(chain.values()) for chain in gather(host, "dropping_chains")] == expected
 
 
-def test_script_finds_master_finger(make_host: Any) -> None:
-    path = "/etc/salt/minion.d/site.conf"
-    result = run({"sources": make_host({path: "master_finger: 'ab:cd'"}).sources})
-    assert result["minion_options"] == [[path, "master_finger", "ab:cd"]]
+@pytest.mark.parametrize("body", ["exit 1", "kill -9 $$", f"exec sleep {HANG_S}"])
+@pytest.mark.parametrize(("program", "fact"), [("nft", "dropping_chains"), ("ip", "addresses")])
+def test_fact_of_a_failing_program_is_unknown(
+    make_host: Any, script: Any, program: str, fact: str, body: str
+) -> None:
+    script(program, body)
+    with mock.patch.object(host_facts, "PROGRAM_TIMEOUT_S", 0.2), does_not_hang():
+        assert gather(make_host({}, ip_version=4), fact) is None

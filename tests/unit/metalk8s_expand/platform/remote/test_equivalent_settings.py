@@ -13,8 +13,7 @@ from metalk8s_expand.operations.preflight.facts_request import build_request
 from metalk8s_expand.operations.preflight.findings import Finding
 from metalk8s_expand.platform.remote import host_facts
 from tests.unit.metalk8s_expand.operations.preflight.checks import hosts
-from tests.unit.metalk8s_expand.operations.preflight.checks.hosts import E, W
-from tests.unit.metalk8s_expand.operations.preflight.checks.test_remedies import write
+from tests.unit.metalk8s_expand.operations.preflight.checks.hosts import E, W, write
 from tests.unit.metalk8s_expand.platform.remote.test_host_facts import ROOTS
 
 FACTS = ("sysctl_files", "module_bans", "swap_at_boot", "swap_units", "selinux", "minion_options")

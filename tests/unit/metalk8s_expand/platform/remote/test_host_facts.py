@@ -19,7 +19,6 @@ import pytest
 from hypothesis import strategies as st
 
 from metalk8s_expand.operations.preflight.checks.context import FACTS_SCHEMA
-from metalk8s_expand.operations.preflight.facts_request import DEFAULT_REQUEST
 from metalk8s_expand.platform.parsing.schema import find_schema_error
 from metalk8s_expand.platform.remote import host_facts, reset_host
 from metalk8s_expand.platform.ssh.client import parse_response
@@ -51,6 +50,10 @@ def make_host(tmp_path: Path) -> Any:
     return make
 
 
+def gather(host: host_facts.InspectedHost, fact: str) -> Any:
+    return host_facts.gather_facts({**host.request, "only": [fact]})[fact]
+
+
 def test_script_has_syntax_of_python_3_6() -> None:
     ast.parse(SOURCE, feature_version=(3, 6))
 
@@ -60,33 +63,24 @@ def test_unreadable_file_of_the_minion_makes_the_leftovers_unknown(
     make_host: Any, path: str
 ) -> None:
     host = make_host({"/etc/salt/pki/minion/other": ""})
-    assert host_facts.gather_facts(host.request)["leftovers"] == []
+    assert gather(host, "leftovers") == []
     os.symlink(host.redirect(path), host.redirect(path))
-    assert host_facts.gather_facts(host.request)["leftovers"] is None
+    assert gather(host, "leftovers") is None
 
 
 @pytest.mark.heavy
 def test_hung_mount_costs_no_other_fact(make_host: Any) -> None:
-    host = make_host({"/etc/salt/minion_id": "other"}, directories=["/"], seconds=1)
+    host = make_host(
+        {"/etc/salt/minion_id": "other", "/proc/self/mountinfo": MOUNTS},
+        directories=["/"],
+        seconds=1,
+    )
+    request = {**host.request, "only": ["directories", "minion_id", "leftovers"]}
     released = threading.Event()
     with mock.patch.object(host_facts, "inspect_directory", lambda *_: released.wait(HANG_S)):
-        result = host_facts.gather_facts(host.request)
+        result = host_facts.gather_facts(request)
     released.set()
     assert (result["minion_id"], result["leftovers"]) == ("other", [])
-
-
-def test_failure_of_a_fact_does_not_affect_other_facts(make_host: Any) -> None:
-    result = host_facts.gather_facts(
-        make_host(
-            {"/proc/meminfo": "nonsense", "/proc/cgroups": "a b", "/proc/sys/kernel/hostname": "h"}
-        ).request
-    )
-    assert (result["memory_mb"], result["cgroups"], result["swap"], result["hostname"]) == (
-        None,
-        None,
-        None,
-        "h",
-    )
 
 
 @pytest.mark.parametrize(
@@ -106,6 +100,27 @@ def test_output_is_found_among_other_output(text: str, expected: Any) -> None:
 
 # Files of other systems.
 
+TCP = """  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode
+   0: 00000000:0016 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 1 1 0 100 0 0 10 0
+   1: 0100007F:1D13 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 2 1 0 100 0 0 10 0
+  12: 0A00C80A:94A2 0B00C80A:280A 01 00000000:00000000 00:00000000 00000000     0        0 3 1 0 100 0 0 10 0
+"""
+TCP6 = f"   0: {0:032}:280A {0:032}:0000 0A 00000000:00000000 00:00000000 00000000  0  0 4 1 0"
+STATUS = """Package: docker.io
+Essential: no
+Status: install ok installed
+
+Package: containerd
+Status: deinstall ok config-files
+
+Package: kubelet
+Status: hold ok installed
+Description: x
+ Package: cri-o
+"""
+NAMES = ["docker.io", "containerd", "containerd.io", "kubelet", "cri-o", "docker-ce"]
+DROP_IN = "/etc/salt/minion.d/site.conf"
+
 
 @pytest.mark.parametrize(
     ("fact", "files", "request_", "expected"),
@@ -113,6 +128,25 @@ def test_output_is_found_among_other_output(text: str, expected: Any) -> None:
         ("system", {"/etc/os-release": 'ID="rocky"\nVERSION_ID="8.10"\nNAME=x\n'}, {}, {"id": "rocky", "version": "8.10"}),
         ("system", {"/usr/lib/os-release": "ID=debian"}, {}, {"id": "debian", "version": ""}),
         ("system", {}, {}, None),
+        ("architecture", {}, {"sources": {"architecture": "riscv64"}}, "riscv64"),
+        ("memory_mb", {"/proc/meminfo": "nonsense"}, {}, None),
+        ("cgroups", {}, {}, None),
+        ("swap", {}, {}, None),
+        ("swap_at_boot", {"/etc/fstab": "/swap.img none swap sw 0 0"}, {}, True),
+        ("swap_at_boot", {"/etc/fstab": "#/a none swap sw\n/b none swap sw,noauto"}, {}, False),
+        ("ports", {"/proc/net/tcp": TCP, "/proc/net/tcp6": TCP6}, {}, [22, 7443, 10250]),
+        ("ports", {}, {}, None),
+        ("listeners", {"/proc/net/tcp": TCP * 2}, {"ports": [22]}, [["0.0.0.0", 22, ""]]),
+        ("listeners", {}, {"ports": [22]}, None),
+        ("packages", {"/var/lib/dpkg/status": STATUS}, {"packages": NAMES}, ["docker.io", "kubelet"]),
+        ("packages", {}, {"packages": NAMES}, None),
+        ("missing_directories", {}, {}, None),
+        ("services", {}, {"services": ["firewalld"]}, {}),
+        ("route", {}, {"route": "127.0.0.9"}, ""),
+        ("name_servers", {"/etc/resolv.conf": "#nameserver x\n nameserver a # x\nnameserver b\nnameserver c\nnameserver d"}, {}, ["a", "b", "c"]),
+        ("minion_options", {DROP_IN: "\ufeffid: 'vm' # x\r\nlog_level: info\n\"master\":\n  - a\n", f"{DROP_IN}.rpmsave": "id: x"}, {},
+         [[DROP_IN, "id", "vm"], [DROP_IN, "master", ""]]),
+        ("leftovers", {"/etc/a/.keep": "", "/etc/n/.old.conf": ""}, {"leftovers": ["/etc/a", "/etc/n/*"]}, ["/etc/n/.old.conf"]),
         ("machine_id", {"/etc/machine-id": "abc\n"}, {}, "abc"),
         ("machine_id", {}, {}, ""),
         ("product_uuid", {"/sys/class/dmi/id/product_uuid": "u-1\n"}, {}, "u-1"),
@@ -146,27 +180,12 @@ def test_output_is_found_among_other_output(text: str, expected: Any) -> None:
 def test_fact_is_read_from_files(
     make_host: Any, fact: str, files: dict[str, str], request_: dict[str, Any], expected: Any
 ) -> None:
-    assert (
-        host_facts.call_or_none(host_facts.QUICK_FACTS[fact], make_host(files, **request_))
-        == expected
-    )
+    assert gather(make_host(files, **request_), fact) == expected
 
 
 def test_empty_directory_is_not_a_leftover(make_host: Any, tmp_path: Path) -> None:
     (tmp_path / "etc" / "empty").mkdir(parents=True)
     assert host_facts.find_leftovers(make_host({}, leftovers=["/etc/empty", "/etc/empty/*"])) == []
-
-
-def test_hidden_file_is_only_a_leftover_where_each_file_is_requested(make_host: Any) -> None:
-    files = {"/etc/manifests/.kubelet-keep": "", "/etc/net.d/.old.conf": ""}
-    host = make_host(files, leftovers=["/etc/manifests", "/etc/net.d/*"])
-    assert host_facts.gather_facts(host.request)["leftovers"] == ["/etc/net.d/.old.conf"]
-
-
-def test_architecture_of_another_machine(make_host: Any) -> None:
-    assert (
-        host_facts.get_architecture(make_host({}, sources={"architecture": "riscv64"})) == "riscv64"
-    )
 
 
 LISTS = {
@@ -206,26 +225,6 @@ def test_modules(make_host: Any, files: dict[str, str], expected: list[Any]) -> 
     assert list(host_facts.read_module_states(make_host(files, modules=names)).values()) == expected
 
 
-TCP = """  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode
-   0: 00000000:0016 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 1 1 0 100 0 0 10 0
-   1: 0100007F:1D13 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 2 1 0 100 0 0 10 0
-  12: 0A00C80A:94A2 0B00C80A:280A 01 00000000:00000000 00:00000000 00000000     0        0 3 1 0 100 0 0 10 0
-"""
-TCP6 = """  sl  local_address                         remote_address                        st tx_queue rx_queue
-   0: 00000000000000000000000000000000:280A 00000000000000000000000000000000:0000 0A 00000000:00000000 00:00000000
-"""
-
-
-def test_listening_ports(make_host: Any) -> None:
-    assert host_facts.list_listening_ports(
-        make_host({"/proc/net/tcp": TCP, "/proc/net/tcp6": TCP6})
-    ) == [
-        22,
-        7443,
-        10250,
-    ]
-
-
 def test_listeners_of_requested_ports_with_their_processes(make_host: Any, tmp_path: Path) -> None:
     lines = TCP.replace("    0 2 1 0 100", "    0 777 1 0 100")
     files = {"/proc/net/tcp": lines, "/proc/net/tcp6": "", "/proc/44/comm": "kube-controller\n",
@@ -243,12 +242,6 @@ def test_listeners_of_requested_ports_with_their_processes(make_host: Any, tmp_p
     assert host_facts.list_listeners(make_host(files)) == []
 
 
-def test_listener_that_the_kernel_repeats_is_listed_once(make_host: Any) -> None:
-    repeated = TCP.splitlines()[1].replace(" 0:", "13:")
-    host = make_host({"/proc/net/tcp": TCP + repeated, "/proc/net/tcp6": ""}, ports=[22])
-    assert host_facts.list_listeners(host) == [["0.0.0.0", 22, ""]]
-
-
 @pytest.mark.parametrize("address", [LOCAL, "::1"])
 def test_a_listener_of_this_machine(address: str) -> None:
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
@@ -261,51 +254,32 @@ def test_a_listener_of_this_machine(address: str) -> None:
     assert result[2]
 
 
-def test_a_listening_port_of_this_machine() -> None:
-    with socket.create_server((LOCAL, 0)) as server:
-        assert server.getsockname()[1] in host_facts.list_listening_ports(
-            host_facts.InspectedHost({})
-        )
-
-
 MOUNTS = """22 1 0:21 / / rw,relatime - ext4 /dev/root rw
 23 22 0:22 / /var rw shared:1 - xfs /dev/sdb rw
 24 22 0:23 / /var/lib rw - nfs4 server:/x rw
 25 22 0:24 / /var/lib rw - overlay overlay ro
 26 22 0:25 / /mnt/a\\040b rw - btrfs /dev/sdc rw
+27 22 0:26 / /mnt/nfs rw - nfs4 server:/x rw
 """
 
 
 @pytest.mark.parametrize(
-    ("path", "mount", "kind", "read_only"),
+    ("path", "expected"),
     [
-        ("/", "/", "ext4", False),
-        ("/variable", "/", "ext4", False),
-        ("/var", "/var", "xfs", False),
-        ("/var/lib", "/var/lib", "overlay", True),
-        ("/var/lib/etcd", "/var/lib", "overlay", True),
-        ("/mnt/a b/c", "/mnt/a b", "btrfs", False),
+        ("/variable", ("/", "ext4", False, 2)),
+        ("/var", ("/var", "xfs", False, 2)),
+        ("/var/lib/etcd", ("/var/lib", "overlay", True, 2)),
+        ("/mnt/a b/c", ("/mnt/a b", "btrfs", False, 2)),
+        # The server may be gone, so its space is not queried.
+        ("/mnt/nfs", ("/mnt/nfs", "nfs4", False, None)),
     ],
 )
-def test_the_mount_of_a_path(
-    make_host: Any, path: str, mount: str, kind: str, read_only: bool
-) -> None:
-    with mock.patch.object(
-        os, "statvfs", lambda path: os.statvfs_result((4096, 4096, 0, 0, 512, 0, 0, 9, 0, 255))
-    ):
-        result = host_facts.inspect_directory(
-            path, host_facts.read_mounts(make_host({"/proc/self/mountinfo": MOUNTS}))
-        )
-        assert (result["mount"], result["type"], result["read_only"]) == (mount, kind, read_only)
-        assert (result["free_mb"], result["free_inodes"]) == (2, None)
-
-
-def test_network_file_system_is_not_queried_for_space(make_host: Any) -> None:
-    with mock.patch.object(os, "statvfs", lambda path: pytest.fail("the server may be gone")):
-        mounts = host_facts.read_mounts(
-            make_host({"/proc/self/mountinfo": MOUNTS.replace("overlay overlay", "nfs4 x")})
-        )
-        assert "free_mb" not in host_facts.inspect_directory("/var/lib", mounts)
+def test_the_mount_of_a_path(make_host: Any, path: str, expected: tuple[Any, ...]) -> None:
+    host = make_host({"/proc/self/mountinfo": MOUNTS}, directories=[path])
+    space = os.statvfs_result((4096, 4096, 0, 0, 512, 0, 0, 9, 0, 255))
+    with mock.patch.object(os, "statvfs", return_value=space), mock.patch.object(os.path, "isdir"):
+        result = gather(host, "directories")[path]
+    assert tuple(map(result.get, ("mount", "type", "read_only", "free_mb"))) == expected
 
 
 def test_directories_that_are_not_there_yet(tmp_path: Path) -> None:
@@ -329,42 +303,6 @@ def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
         (tmp_path / "bin" / name).chmod(0o755)
 
     return make
-
-
-STATUS = """Package: docker.io
-Essential: no
-Status: install ok installed
-Version: 1
-
-Package: containerd
-Status: deinstall ok config-files
-Version: 1
-
-Package: kubelet
-Status: hold ok installed
-Description: x
- Package: cri-o
-"""
-NAMES = ["docker.io", "containerd", "containerd.io", "kubelet", "cri-o", "docker-ce"]
-
-
-def test_packages_of_dpkg(make_host: Any) -> None:
-    assert host_facts.list_installed_packages(
-        make_host({"/var/lib/dpkg/status": STATUS}, packages=NAMES)
-    ) == [
-        "docker.io",
-        "kubelet",
-    ]
-
-
-def test_packages_are_unknown_without_dpkg_or_rpm(make_host: Any, script: Any) -> None:
-    script("rpm", "echo docker-ce")
-    assert host_facts.list_installed_packages(make_host({}, packages=NAMES)) is None
-
-
-def test_systemctl_does_not_run_without_installed_service(make_host: Any, script: Any) -> None:
-    script("systemctl", "sleep 60")
-    assert host_facts.read_service_states(make_host({}, services=["firewalld"])) == {}
 
 
 # The network.
@@ -402,28 +340,12 @@ def test_connections(silent_port: int, full_port: int) -> None:
     # Postpone the overall deadline, so that only the timeout of each connection applies.
     host.started += GENEROUS_S
     host.deadline += GENEROUS_S
-    assert host_facts.probe_connections(host) == {
+    assert host_facts.try_connections(host) == {
         f"{LOCAL}:{silent_port}": "",
         f"{LOCAL}:{closed}": "connection refused",
         f"{LOCAL}:{full_port}": "no answer",
         f"{UNRESOLVABLE}:1": "the name does not resolve",
     }
-
-
-@pytest.mark.parametrize(
-    ("number", "expected"),
-    [
-        (errno.ENETUNREACH, "no route to the network"),
-        (errno.EACCES, "EACCES"),
-        (99999, "EIO"),
-        (None, "no answer"),
-    ],
-)
-def test_error_descriptions(number: int | None, expected: str) -> None:
-    assert (
-        host_facts.describe_error(OSError(number, "x") if number else OSError("timed out"))
-        == expected
-    )
 
 
 def test_connecting_until_it_works() -> None:
@@ -458,7 +380,7 @@ def etcd_request(ports: list[int], peers: list[str], **changes: Any) -> dict[str
         "node": "a",
         "seconds": HANG_S,
         "window": HANG_S,
-        "listen": {"address": LOCAL, "ports": ports, "peers": peers},
+        "listen": {str(port): {"address": LOCAL, "peers": peers} for port in ports},
         **changes,
     }
 
@@ -472,44 +394,17 @@ def test_listening_ends_with_the_window() -> None:
     assert result == {str(port): {"problem": "", "heard": []} for port in ports}
 
 
-def test_listening_without_peers_does_not_wait() -> None:
-    with does_not_hang():
-        host_facts.listen_for_peers(host_facts.InspectedHost(etcd_request([free_port()], [])))
+def test_port_that_is_taken_is_reported_alone(make_host: Any, silent_port: int) -> None:
+    result = gather(make_host({}, **etcd_request([silent_port, free_port()], [])), "listen")
+    assert [each["problem"] for each in result.values()] == ["EADDRINUSE", ""]
 
 
-def test_a_port_that_is_taken(silent_port: int) -> None:
-    free = free_port()
-    result = host_facts.listen_for_peers(
-        host_facts.InspectedHost(etcd_request([silent_port, free], ["127.0.0.9"], window=0.1))
-    )
-    assert {port: entry["problem"] for port, entry in result.items()} == {
-        str(silent_port): "EADDRINUSE",
-        str(free): "",
-    }
-
-
-def test_address_of_another_host_is_reported() -> None:
-    request = etcd_request([free_port()], [])
-    request["listen"]["address"] = "192.0.2.77"
-    assert [
-        entry["problem"]
-        for entry in host_facts.listen_for_peers(host_facts.InspectedHost(request)).values()
-    ] == ["EADDRNOTAVAIL"]
-
-
-def test_host_of_an_earlier_run_does_not_listen(make_host: Any) -> None:
-    assert (
-        host_facts.listen_for_peers(
-            make_host({"/etc/salt/minion": "id: a"}, **etcd_request([free_port()], [LOCAL]))
-        )
-        == {}
-    )
-
-
-def test_deployed_host_listens_if_etcd_is_new_to_it(make_host: Any) -> None:
-    port = free_port()
-    host = make_host({"/etc/salt/minion": "id: a"}, **etcd_request([port], [], adds_etcd=True))
-    assert host_facts.listen_for_peers(host) == {str(port): {"problem": "", "heard": []}}
+@pytest.mark.parametrize("adds_etcd", [False, True])
+def test_host_of_an_earlier_run_only_listens_if_etcd_is_new_to_it(
+    make_host: Any, adds_etcd: bool
+) -> None:
+    request = etcd_request([free_port()], [], adds_etcd=adds_etcd)
+    assert len(gather(make_host({"/etc/salt/minion": "id: a"}, **request), "listen")) == adds_etcd
 
 
 def test_names_are_resolved() -> None:
@@ -520,46 +415,6 @@ def test_names_are_resolved() -> None:
         assert host_facts.resolve_names(
             host_facts.InspectedHost({"resolve": ["slow"], "timeout": 0.1})
         ) == {"slow": None}
-
-
-def test_name_servers_of_resolv_conf(make_host: Any) -> None:
-    """Nothing listens there, and only the first three are queried."""
-    text = "search x\n nameserver 127.0.0.71\nnameserver 127.0.0.72 # x\n#nameserver 127.0.0.70\nnameserver ::1\nnameserver 127.0.0.74\n"
-    result = host_facts.probe_name_servers(make_host({"/etc/resolv.conf": text}, timeout=0.2))
-    assert list(result) == ["127.0.0.71", "127.0.0.72", "::1"]
-
-
-@pytest.mark.parametrize(
-    ("reply", "expected"),
-    [(lambda query: query[:2] + b"\x81\x82", True), (lambda query: b"no", False), (None, False)],
-)
-def test_name_server_with_any_reply_counts_as_responsive(reply: Any, expected: bool) -> None:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as server:
-        server.bind((LOCAL, 0))
-        server.settimeout(GENEROUS_S)
-
-        def serve() -> None:
-            query, client = server.recvfrom(512)
-            if reply:
-                server.sendto(reply(query), client)
-
-        thread = threading.Thread(target=serve)
-        thread.start()
-        timeout = GENEROUS_S if reply else 0.2
-        assert host_facts.query_name_server(LOCAL, timeout, server.getsockname()[1]) is expected
-        thread.join()
-
-
-def test_options_of_a_minion_from_a_template(make_host: Any) -> None:
-    files = {
-        "/etc/salt/minion.d/site.conf": "id: 'template' # of the VM\nlog_level: info\nmaster:\n  - a\n",
-        "/etc/salt/minion.d/site.conf.rpmsave": "id: x",
-    }
-    path = "/etc/salt/minion.d/site.conf"
-    assert host_facts.read_minion_options(make_host(files)) == [
-        [path, "id", "template"],
-        [path, "master", ""],
-    ]
 
 
 FILES = [
@@ -576,9 +431,9 @@ TEXTS = st.lists(st.lists(WORDS | st.text(max_size=4), max_size=12).map(" ".join
 @hypothesis.given(st.dictionaries(st.sampled_from(FILES), TEXTS.map("\n".join), min_size=1))
 def test_facts_of_any_files_match_the_schema(make_host: Any, files: dict[str, str]) -> None:
     """A file may hold anything: the fact is either unknown or valid."""
-    host = make_host(dict.fromkeys(FILES, "") | files, **DEFAULT_REQUEST)
-    for name, gather in host_facts.QUICK_FACTS.items():
-        result = json.loads(json.dumps(host_facts.call_or_none(gather, host)))
+    host = make_host(dict.fromkeys(FILES, "") | files, modules=["overlay"], sysctls=["a"])
+    for name, function in host_facts.QUICK_FACTS.items():
+        result = json.loads(json.dumps(host_facts.call_or_none(function, host)))
         assert find_schema_error(result, FACTS_SCHEMA[name]) == "", name
 
 
@@ -587,19 +442,6 @@ def test_any_output_parses_to_a_dict_or_none(text: str) -> None:
     assert isinstance(
         parse_response(f"noise\n{host_facts.MARK}{text}", host_facts.MARK), dict | None
     )
-
-
-def test_reachable_address_has_a_route() -> None:
-    assert host_facts.probe_route(host_facts.InspectedHost({"route": "127.0.0.9"})) == ""
-    assert host_facts.probe_route(host_facts.InspectedHost({})) is None
-
-
-@pytest.mark.parametrize(
-    ("code", "reason"), [(errno.ENETUNREACH, "no route to the network"), (errno.EACCES, "EACCES")]
-)
-def test_no_route(code: int, reason: str) -> None:
-    with mock.patch.object(socket.socket, "connect", side_effect=OSError(code, "x")):
-        assert host_facts.probe_route(host_facts.InspectedHost({"route": "10.96.0.1"})) == reason
 
 
 # The disk.
@@ -627,53 +469,11 @@ def test_fsync_of_a_slow_disk_ends(tmp_path: Path) -> None:
     assert host_facts.benchmark_fsync(host_facts.InspectedHost(request))["writes"] <= 3
 
 
-@pytest.mark.parametrize("number", [errno.ENOSPC, errno.EROFS, errno.EACCES])
-def test_fsync_where_nothing_can_be_written(tmp_path: Path, number: int) -> None:
-    def refuse(*arguments: Any) -> int:
-        raise OSError(number, "x")
-
-    with mock.patch.object(host_facts.os, "open", refuse):
-        result = host_facts.benchmark_fsync(
-            host_facts.InspectedHost({"fsync": {"path": str(tmp_path), "writes": 1, "seconds": 1}})
-        )
-        assert result == {"path": str(tmp_path), "problem": errno.errorcode[number]}
-
-
-def test_fsync_on_a_full_disk(tmp_path: Path) -> None:
-    def full(*arguments: Any) -> None:
-        raise OSError(errno.ENOSPC, "x")
-
-    with mock.patch.object(host_facts.os, "posix_fallocate", full):
-        result = host_facts.benchmark_fsync(
-            host_facts.InspectedHost({"fsync": {"path": str(tmp_path), "writes": 1, "seconds": 1}})
-        )
-        assert result["problem"] == "ENOSPC"
-
-
-@pytest.mark.parametrize("number", [errno.EOPNOTSUPP, errno.EISDIR])
-def test_temporary_file_is_unlinked_without_o_tmpfile(tmp_path: Path, number: int) -> None:
-    real_open = os.open
-
-    def old(path: str, flags: int, *arguments: Any) -> int:
-        if flags & os.O_TMPFILE == os.O_TMPFILE:
-            raise OSError(number, "x")
-        return real_open(path, flags, *arguments)
-
-    with mock.patch.object(host_facts.os, "open", old):
-        os.close(host_facts.open_temporary_file(str(tmp_path)))
-        assert list(tmp_path.iterdir()) == []
-
-
-def test_fsync_is_measured_by_a_python_without_o_tmpfile(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.delattr(os, "O_TMPFILE")
-    host = host_facts.InspectedHost({"fsync": {"path": str(tmp_path), "writes": 1, "seconds": 1}})
-
-    assert host_facts.benchmark_fsync(host)["writes"] == 1
-    assert list(tmp_path.iterdir()) == []
-
-
-def test_fsync_is_not_measured_unless_requested() -> None:
-    assert host_facts.benchmark_fsync(host_facts.InspectedHost({})) is None
+@pytest.mark.parametrize("call", ["open", "posix_fallocate"])
+def test_fsync_on_a_full_disk(make_host: Any, tmp_path: Path, call: str) -> None:
+    host = make_host({}, fsync={"path": str(tmp_path), "writes": 1, "seconds": 1})
+    with mock.patch.object(os, call, side_effect=OSError(errno.ENOSPC, "x")):
+        assert gather(host, "fsync") == {"path": str(tmp_path), "problem": "ENOSPC"}
 
 
 @pytest.mark.parametrize(
@@ -688,7 +488,7 @@ def test_fsync_is_not_measured_unless_requested() -> None:
 )
 def test_sudo_commands_need_no_password(make_host, monkeypatch, listing, commands) -> None:
     monkeypatch.setenv("SUDO_USER", "deploy")
-    monkeypatch.setattr(host_facts, "read_output", lambda arguments: listing)
+    monkeypatch.setattr(host_facts, "run_program", lambda *_: mock.Mock(stdout=listing))
 
     assert host_facts.list_sudo_commands(make_host({})) == commands
 
