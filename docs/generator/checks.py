@@ -6,12 +6,12 @@ The first paragraph of a check's docstring says what it requires. A last paragra
 
 from __future__ import annotations
 
-import ast
+import inspect
 import re
-from collections.abc import Mapping, Sequence
+import sys
+from collections.abc import Callable, Mapping
 
 from docs.generator.markdown import format_table
-from docs.generator.source import LIBRARY, parse_file
 from metalk8s_expand.cluster.config.preflight import DESCRIPTIONS, RANGES, Thresholds
 from metalk8s_expand.deployments.metalk8s import host_profile as metalk8s
 from metalk8s_expand.deployments.standalone import host_profile as standalone
@@ -48,18 +48,15 @@ def render_checks() -> str:
 def _checks() -> str:
     rows = []
     for name, check in findings.CHECKS.items():
-        path = LIBRARY.parent / f"{check.__module__.replace('.', '/')}.py"
-        local = {
-            function.name: function
-            for function in parse_file(path).body
-            if isinstance(function, ast.FunctionDef)
-        }
-        functions = _called(local[check.__name__], local)
-        code = [item for function in functions for item in ast.walk(function)]
-        read = {item.attr for item in code if isinstance(item, ast.Attribute)}
-        keys = [f"`{key}`" for key in RANGES if key in read or f"`{name}`" in DESCRIPTIONS[key]]
+        source = _read_source(check)
+        severity = "error or warning" if "Severity.WARNING" in source else "error"
+        keys = [
+            f"`{key}`"
+            for key in RANGES
+            if f"thresholds.{key}" in source or f"`{name}`" in DESCRIPTIONS[key]
+        ]
         text = describe_requirement(name)
-        rows.append((f"`{name}`", _severities(code), text[:1].upper() + text[1:], ", ".join(keys)))
+        rows.append((f"`{name}`", severity, text[:1].upper() + text[1:], ", ".join(keys)))
     introduction = (
         "A run checks all hosts before it changes any, and `preflight` runs only these checks. Each"
         " finding says how to fix it. Only an `error` stops a run; `unknown` means that the check"
@@ -134,25 +131,12 @@ for the standalone deployment.
 """
 
 
-def _called(start: ast.FunctionDef, local: Mapping[str, ast.FunctionDef]) -> list[ast.FunctionDef]:
-    """Return the function and all functions of its file that it calls, directly or not."""
-    reached = [start]
-    for function in reached:
-        for item in ast.walk(function):
-            callee = local.get(ast.unparse(item.func)) if isinstance(item, ast.Call) else None
-            if callee is not None and callee not in reached:
-                reached.append(callee)
-    return reached
-
-
-def _severities(code: Sequence[ast.AST]) -> str:
-    """Return with which severities a check can fail."""
-    found: set[str] = set()
-    for item in code:
-        if not isinstance(item, ast.Call) or ast.unparse(item.func) != "CheckFailure":
-            continue
-        given = dict(zip(("found", "wanted", "hint", "severity"), item.args, strict=False))
-        given.update({keyword.arg: keyword.value for keyword in item.keywords if keyword.arg})
-        severity = ast.unparse(given["severity"]) if "severity" in given else "ERROR"
-        found.update(re.findall(r"ERROR|WARNING", severity) or ("ERROR", "WARNING"))
-    return " or ".join(name.lower() for name in ("ERROR", "WARNING") if name in found)
+def _read_source(function: Callable[..., object]) -> str:
+    """Return the source of a function, and of those of its module that it calls."""
+    module = vars(sys.modules[function.__module__])
+    reached = [inspect.unwrap(function)]
+    for caller in reached:
+        for name in re.findall(r"\b(_\w+)\(", inspect.getsource(caller)):
+            if inspect.isfunction(module.get(name)) and module[name] not in reached:
+                reached.append(module[name])
+    return "".join(map(inspect.getsource, reached))

@@ -132,7 +132,6 @@ MEANINGS = {
         "A disruption budget can never spare all the Pods that can only run on a node."
     ),
     "dns-loopback-only": "The host has only name servers on loopback, which Pods cannot reach.",
-    "dns-server-unreachable": "One or more of the host's name servers do not respond.",
     "dns-unresolved": "The host cannot resolve names that it needs.",
     "drain-timeout": "Pods were still on the node after `drain_timeout_s`.",
     "duplicate-host": (
@@ -429,7 +428,6 @@ MEANINGS = {
         "Another orchestration, such as a MetalK8s upgrade or deployment, is running."
     ),
     "orchestration-timeout": "An orchestration did not return in time, and may still be running.",
-    "os-unverified": "The saltenv's list of supported systems cannot be read.",
     "other-operation": (
         "The removal is refused because another run, or an operation of MetalK8s, is active."
     ),
@@ -533,10 +531,6 @@ MEANINGS = {
     ),
     "python-incompatible": (
         "The host's Python cannot load the compiled modules that salt-ssh sends."
-    ),
-    "python-unverified": (
-        "The master's `thin_extra_mods` cannot be read, so the host's Python may not be able to"
-        " load them."
     ),
     "queue-full": "The ConfigMap of the request queue has no room for another request.",
     "queue-not-updated": "The outcome of the run could not be written to the request queue.",

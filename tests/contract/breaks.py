@@ -17,6 +17,10 @@ BREAKS: list[str] = [
     "steps budgets",
     "error_codes staying-pods-lost",
     "plan reboot_slow_worker_with_data",
+    # The preflight sends no DNS queries of its own, and what it cannot verify is "unknown".
+    "error_codes dns-server-unreachable",
+    "error_codes os-unverified",
+    "error_codes python-unverified",
 ]
 
 

@@ -29,15 +29,6 @@ serving = [socket.create_server(("", port)) for port in {ports}]
 subprocess.run(["systemd-notify", "--ready"], check=True)
 time.sleep(600)
 """
-# Returns each query unchanged, which the resolver accepts as a response.
-NAME_SERVER = """
-import socket, subprocess
-serving = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-serving.bind(("127.0.0.1", 53))
-subprocess.run(["systemd-notify", "--ready"], check=True)
-while True:
-    serving.sendto(*serving.recvfrom(512))
-"""
 # The hosts have no older Python.
 OLD_PYTHON = """#!/bin/sh
 for last; do :; done

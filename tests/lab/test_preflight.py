@@ -59,7 +59,7 @@ def machine_id(host: str, of: str) -> faults.Make:
 
 
 def mac(of: str) -> faults.Make:
-    """Replace the MAC in the probe's source alone.
+    """Replace the MAC in the facts script's source alone.
 
     Two interfaces of one network with the same MAC would have no connection.
     """
@@ -122,9 +122,6 @@ FAULTS = [
     # The artifacts are those of the bootstrap node.
     Fault("architecture", "aarch64", faults.source({"architecture": "aarch64"})),
     Fault("python", "3.8.20", faults.new_file("worker-1", "/usr/local/bin/python3", faults.OLD_PYTHON, "755")),
-    # MetalK8s's master has this script, so an old Python does not stop the expansion.
-    Fault("python", "3.8.20", faults.all_of(faults.new_file("bootstrap", "/etc/salt/ssh-preflight.sh", "#!/bin/sh\n", "755"),
-                                            faults.new_file("worker-1", "/usr/local/bin/python3", faults.OLD_PYTHON, "755")), "warning"),
     Fault("privilege", "uid 1000", faults.declared({"nodes": {"worker-1": {"ssh": {"user": "deploy", "sudo": False}}}})),
     Fault("systemd", "another init system", faults.source({"/run/systemd/system": None})),
     Fault("clock", "+30.", faults.source({"clock": 30})),
@@ -142,12 +139,11 @@ FAULTS = [
           faults.all_of(faults.address("worker-1", f"{OTHER_ADDRESS}/32"), faults.address("infra-1", f"{OTHER_ADDRESS}/32"),
                         faults.declared({"nodes": {"worker-1": {"address": OTHER_ADDRESS, "ssh": {"host": WORKER}}}})),
           nodes=("infra-1", "worker-1"), on=("worker-1",)),
-    # infra-1 is not checked, so only the ARP probe can find it.
+    # infra-1 is not checked, so only the ARP request can find it.
     Fault("address", "also on the machine with the MAC",
           faults.all_of(faults.address("worker-1", f"{OTHER_ADDRESS}/32"), faults.address("infra-1", f"{OTHER_ADDRESS}/32"),
                         faults.declared({"nodes": {"worker-1": {"address": OTHER_ADDRESS, "ssh": {"host": WORKER}}}}))),
     Fault("address", "also on Node stale", faults.node("stale", {"addresses": [{"type": "InternalIP", "address": WORKER}]})),
-    Fault("swap", "on", SWAP, "warning"),
     # Only the lab's kubelets accept swap.
     Fault("swap", "on", faults.all_of(SWAP, faults.changed_file(
         "bootstrap", "/etc/metalk8s/cluster.json", lambda text: text.replace("failSwapOn", "other")))),
@@ -195,20 +191,14 @@ FAULTS = [
     Fault("links", "work0 (192.0.2.14, workload plane) has no carrier", separate_workload_plane("ip link set work0 up"), always=True),
     # Flannel adapts to the interface, so this is an error only on MetalK8s.
     Fault("links", "has the MTU 1300", separate_workload_plane("ip link set work0 mtu 1300 up; ip link set work1 up; sleep 2"), "warning"),
-    Fault("firewall", "the chain ip filter FORWARD drops the traffic of Pods",
-          faults.iptables("worker-1", "-P FORWARD DROP", "-A FORWARD -i tun0 -j ACCEPT"), always=True),
-    Fault("firewall", "the chain ip filter INPUT drops TCP 10250",
+    Fault("firewall", "the chain ip filter FORWARD drops the traffic of Pods", faults.iptables("worker-1", "-P FORWARD DROP"), always=True),
+    Fault("firewall", "TCP 6443: connection timed out", faults.firewall("cp-1", "input", "tcp dport 6443 drop"), nodes=("cp-1",)),
+    Fault("firewall", "TCP 10250: connection refused",
           faults.iptables("worker-1", "-A INPUT -s 192.0.2.0/24 -j ACCEPT", "-A INPUT -p tcp -m multiport --dports 10250 -j REJECT")),
     Fault("firewall", "may drop the traffic of Pods", faults.firewall("worker-1", "forward", "policy drop; meta mark 1 accept"), "unknown"),
-    Fault("firewall", "the chain inet fault fault drops TCP 10250", faults.firewall("worker-1", "input", CLOSED)),
+    Fault("firewall", "TCP 10250: connection timed out", faults.firewall("worker-1", "input", CLOSED), always=True),
     Fault("firewall", "the chain inet fault fault drops the traffic of Pods", faults.firewall("worker-1", "forward", "policy drop")),
-    Fault("dns", BOOTSTRAP, faults.changed_file("worker-1", "/etc/resolv.conf", lambda _: f"nameserver {BOOTSTRAP}\n"), "warning"),
-    Fault("dns", BOOTSTRAP,
-          faults.all_of(faults.service("worker-1", faults.NAME_SERVER),
-                        faults.changed_file("worker-1", "/etc/resolv.conf", lambda _: f"nameserver 127.0.0.1\nnameserver {BOOTSTRAP}\n")), "warning"),
-    Fault("dns", "loopback: 127.0.0.53",
-          faults.all_of(faults.service("worker-1", faults.NAME_SERVER.replace("127.0.0.1", "127.0.0.53")),
-                        faults.changed_file("worker-1", "/etc/resolv.conf", lambda _: "nameserver 127.0.0.53\n")), "warning"),
+    Fault("dns", "loopback: 127.0.0.53", faults.changed_file("worker-1", "/etc/resolv.conf", lambda _: "nameserver 127.0.0.53\n"), "warning"),
     Fault("dns", "store.example.invalid", faults.configured({"artifacts": "http://store.example.invalid:8080"})),
     Fault("api", "6443", faults.firewall("worker-1", "output", output(6443))),
     Fault("artifacts", "8080: connection refused", faults.firewall("worker-1", "output", output(8080, "reject with tcp reset"))),
@@ -243,7 +233,7 @@ def declaration() -> Iterator[None]:
 
 
 @pytest.mark.full
-def test_probe_runs_on_the_python_of_the_platform() -> None:
+def test_facts_script_runs_on_the_python_of_the_platform() -> None:
     """On a bare RHEL 8 ``python3`` is missing or old, and dnf has a Python of its own."""
     old = faults.new_file("worker-1", "/usr/local/bin/python3", "#!/bin/sh\nexit 1\n", "755")
     platform = faults.new_file(
@@ -343,21 +333,6 @@ def test_following_the_advice_on_dns_removes_the_finding() -> None:
 
     with faults.changed_file("bootstrap", "/etc/metalk8s/cluster.json", add_upstream)():
         assert preflight(["infra-1"])[1]["findings"] == []
-
-
-@pytest.mark.full
-def test_link_local_name_server_is_accepted() -> None:
-    server = faults.NAME_SERVER.replace("AF_INET", "AF_INET6").replace("127.0.0.1", "::")
-    with faults.all_of(
-        faults.shell(
-            "worker-1", "ip address add fe80::9/64 dev lo", "ip address delete fe80::9/64 dev lo"
-        ),
-        faults.service("worker-1", server),
-        faults.changed_file("worker-1", "/etc/resolv.conf", lambda _: "nameserver fe80::9%lo\n"),
-    )():
-        code, result = preflight(["worker-1"])
-    assert code == 0
-    assert "dns" not in [finding["check"] for finding in result["findings"]]
 
 
 def test_malformed_facts_fail_only_their_own_host() -> None:

@@ -375,7 +375,7 @@ def preflight(make: Make, place: Path, changes: dict[str, Any]) -> dict[str, Any
         ({"directories|/var/lib/etcd": {**hosts.EXT4, "type": "tmpfs"}}, "filesystem", "tmpfs"),
         ({"directories|/var/lib/etcd": {**hosts.EXT4, "type": "nfs4"}}, "filesystem", "nfs4"),
         ({"swap": True}, "swap", "swapoff"),
-        ({"filters": hosts.FILTERS["nft: input, verdict map"]}, "firewall", "drops TCP 10250"),
+        ({"dropping_chains": [hosts.FORWARD_POLICY]}, "firewall", "FORWARD drops"),
         (
             {"minion_options": [["/etc/salt/minion.d/vm.conf", "id", "template"]]},
             "minion-options",

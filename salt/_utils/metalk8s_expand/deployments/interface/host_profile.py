@@ -86,8 +86,6 @@ class HostRequirements:
 class NetworkPlugin:
     """How the Pod network uses a host."""
 
-    # An example of the interfaces that Pods are attached to.
-    pod_interface: str
     # The overhead of its tunnels between subnets. None if it needs all nodes in one subnet.
     tunnel_header_bytes: int | None
     # Whether it appends a rule that accepts Pod traffic to the FORWARD chain.

@@ -27,9 +27,7 @@ from metalk8s_expand.platform.parsing.schema import as_mapping
 DEFAULTS_FILE = "metalk8s/defaults.yaml"
 
 # It creates one interface per Pod, and uses IP-in-IP tunnels.
-CALICO = NetworkPlugin(
-    pod_interface="cali0123456789a", tunnel_header_bytes=20, accepts_forwarding=True, uses_bgp=True
-)
+CALICO = NetworkPlugin(tunnel_header_bytes=20, accepts_forwarding=True, uses_bgp=True)
 
 PROFILE = HostProfile(
     systems={},

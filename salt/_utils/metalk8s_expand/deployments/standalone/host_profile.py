@@ -5,7 +5,7 @@ from __future__ import annotations
 from metalk8s_expand.deployments.interface.host_profile import DiskUsage, HostProfile, NetworkPlugin
 
 # It attaches all Pods to one bridge, and routes directly to each node (host-gw).
-FLANNEL = NetworkPlugin(pod_interface="cni0", tunnel_header_bytes=None, accepts_forwarding=False)
+FLANNEL = NetworkPlugin(tunnel_header_bytes=None, accepts_forwarding=False)
 
 PROFILE = HostProfile(
     systems={

@@ -1,4 +1,4 @@
-"""Existing members connect while the probes run. An unresponsive one does not block the others."""
+"""Existing members connect while the hosts listen. An unresponsive one does not block the others."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import mock
 import pytest
 
 from metalk8s_expand.operations.preflight import peer_ports
-from metalk8s_expand.operations.preflight.peer_ports import PeerConnectivity, probe_peer_ports
+from metalk8s_expand.operations.preflight.peer_ports import PeerConnectivity, connect_from_members
 from metalk8s_expand.platform.errors import UnreachableError
 from tests.fakes.clock import FakeClock
 from tests.fakes.minions import FakeMinions
@@ -19,17 +19,17 @@ from tests.fakes.minions import FakeMinions
 NOW = 1000.0
 
 
-def probe(
+def connect(
     peers: FakeMinions | None,
     members: Sequence[str] = ("a",),
     addresses: Sequence[str] = ("192.0.2.1",),
 ) -> PeerConnectivity:
-    return probe_peer_ports(peers, members, addresses, 12.0, FakeClock())()
+    return connect_from_members(peers, members, addresses, 12.0, FakeClock())()
 
 
 def test_every_member_tries_both_ports_of_every_new_member() -> None:
     peers = FakeMinions()
-    probe(peers, ["cp-0", "cp-9"], ["192.0.2.1", "fd00::2"])
+    connect(peers, ["cp-0", "cp-9"], ["192.0.2.1", "fd00::2"])
     targets = [["192.0.2.1", 2379], ["192.0.2.1", 2380], ["fd00::2", 2379], ["fd00::2", 2380]]
     assert peers.asked == [(["cp-0", "cp-9"], "metalk8s_expand_host.connect", [targets, 12.0])]
 
@@ -43,7 +43,7 @@ def test_results_are_given_by_host_and_port() -> None:
         "[fd00::2]:2379": "",
         "[fd00::2]:2380": "connection refused",
     }
-    connectivity = probe(
+    connectivity = connect(
         FakeMinions({"cp-0": returned}), ["cp-0"], ["192.0.2.1", "192.0.2.2", "fd00::2"]
     )
     expected = {"cp-0": {2379: "", 2380: "connection refused"}}
@@ -85,7 +85,7 @@ def test_late_job_counts_from_its_latest_possible_start() -> None:
             return {}
 
     clock = FakeClock()
-    connectivity = probe_peer_ports(Slow(), ["a"], ["192.0.2.1"], 12.0, clock)()
+    connectivity = connect_from_members(Slow(), ["a"], ["192.0.2.1"], 12.0, clock)()
     assert (connectivity.started_at, connectivity.finished_at) == (NOW + 8, NOW + 12)
 
 
@@ -94,7 +94,7 @@ def test_late_job_counts_from_its_latest_possible_start() -> None:
 )
 def test_malformed_return_is_ignored(returned: Any) -> None:
     good = {"192.0.2.1:2379": ""}
-    assert probe(FakeMinions({"a": returned, "b": good}), ["a", "b"]).results == {"b": good}
+    assert connect(FakeMinions({"a": returned, "b": good}), ["a", "b"]).results == {"b": good}
 
 
 @pytest.mark.parametrize("error", [UnreachableError("no master"), RuntimeError("a defect")])
@@ -102,13 +102,13 @@ def test_failed_job_makes_result_unknown(
     error: Exception, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.WARNING):
-        assert probe(FakeMinions(limit=0, error=error)).results == {}
+        assert connect(FakeMinions(limit=0, error=error)).results == {}
     assert str(error) in caplog.text
 
 
 def test_empty_list_of_members_sends_no_job() -> None:
     peers = FakeMinions()
-    assert probe(peers, []) == probe(peers, addresses=[]) == probe(None) == PeerConnectivity()
+    assert connect(peers, []) == connect(peers, addresses=[]) == connect(None) == PeerConnectivity()
     assert peers.asked == []
 
 
@@ -121,7 +121,7 @@ def test_job_that_hangs_is_abandoned() -> None:
     released = threading.Event()
     with mock.patch.object(peer_ports, "JOB_GRACE_PERIOD_S", 0.1):
         assert (
-            probe_peer_ports(Hanging(), ["a"], ["192.0.2.1"], 0.1, FakeClock())()
+            connect_from_members(Hanging(), ["a"], ["192.0.2.1"], 0.1, FakeClock())()
             == PeerConnectivity()
         )
         released.set()

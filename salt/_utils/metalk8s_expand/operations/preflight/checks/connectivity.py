@@ -1,15 +1,9 @@
-"""Check the TCP connections between a host that is to become a node and the cluster.
-
-A new etcd member and the existing members must be able to reach each other, and this has to be
-known before etcd runs on the host. Both etcd ports are therefore tested in both directions.
-"""
+"""Check the TCP connections between the host and the cluster."""
 
 from __future__ import annotations
 
-import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Mapping
 from itertools import product
-from typing import NamedTuple
 
 from metalk8s_expand.cluster.config.preflight import CheckName
 from metalk8s_expand.cluster.etcd.members import CLIENT_PORT, PEER_PORT
@@ -18,258 +12,170 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.preflight.checks.context import (
     CheckContext,
     CheckFailure,
+    Failures,
     Severity,
     UnknownFactError,
     check,
-    require_fact,
+    require,
 )
-from metalk8s_expand.platform.messages import Command, Hint, build_command
-from metalk8s_expand.platform.parsing.addresses import format_url, join_host_port
+from metalk8s_expand.platform.messages import Hint, build_command
+from metalk8s_expand.platform.parsing.addresses import join_host_port
 
 ETCD_PORTS = (CLIENT_PORT, PEER_PORT)
-# Maps the error from listening on a port to the check that reports its root cause.
 CHECK_BY_LISTEN_ERROR = {"EADDRINUSE": CheckName.PORTS, "EADDRNOTAVAIL": CheckName.ADDRESS}
-# Connection errors in the host's facts. "No route to the host" is also how firewalld rejects.
-NO_ROUTE = "no route to the network"
-REFUSED = "connection refused"
-BGP_HINT = (
-    "allow TCP 179 in both directions between this host and every node on the workload plane,"
-    " and IP-in-IP if they are in different subnets"
-)
 
 
-class _Attempt(NamedTuple):
-    """One attempt to open a TCP connection to an etcd port, and its result."""
-
-    description: str
-    # Empty if the connection succeeded, None if the result is unknown.
-    error: str | None
+def list_failed(results: Mapping[str, str | None], *explained_by: CheckName) -> list[str]:
+    """Describe the failed connections. If there is none, all must be known to work."""
+    failed = [f"{connection}: {error}" for connection, error in results.items() if error]
+    untested = [connection for connection, error in results.items() if error is None]
+    if untested and not failed:
+        raise UnknownFactError(
+            f"could not test the connection {', '.join(untested)}",
+            "check that no firewall blocks it",
+            (CheckName.PRIVILEGE, *explained_by),
+        )
+    return failed
 
 
 @check(CheckName.API)
-def check_api(host: CheckContext) -> CheckFailure | None:
+def check_api(host: CheckContext) -> Failures:
     """Check that the host can reach the API servers.
 
-    Reaching only some of them is a warning, because the node connects through its API proxy, which
-    can use the remaining ones.
+    Reaching only some is a warning, because the node's API proxy uses the remaining ones.
     """
-    failures, endpoint_count = _list_failed_connections(host, CheckName.API)
-    if not failures:
-        return None
-    hint = "allow TCP 6443 from this host to the API servers"
-    severity = Severity.ERROR if len(failures) == endpoint_count else Severity.WARNING
-    return CheckFailure(
-        "; ".join(failures), "a connection", _adapt_hint(host, CheckName.API, hint), severity
-    )
+    results = _get_results(host, CheckName.API)
+    if failed := list_failed(results, CheckName.DNS):
+        severity = Severity.ERROR if len(failed) == len(results) else Severity.WARNING
+        yield _describe_unreachable(failed, severity)
 
 
 @check(CheckName.ARTIFACTS)
-def check_artifacts(host: CheckContext) -> CheckFailure | None:
-    """Check that the host can reach the server from which it will download the cluster's software.
-
-    That is either an HTTP file server (the artifact store) or a package repository.
-    """
-    failures, _ = _list_failed_connections(host, CheckName.ARTIFACTS)
-    if not failures:
-        return None
-    endpoint = host.cluster.select_endpoints(CheckName.ARTIFACTS)[0]
-    hint = f"allow TCP {endpoint.port} from this host to {endpoint.host}"
-    return CheckFailure(
-        "; ".join(failures), "a connection", _adapt_hint(host, CheckName.ARTIFACTS, hint)
-    )
+def check_artifacts(host: CheckContext) -> Failures:
+    """Check that the host can reach the server that has the cluster's software."""
+    if failed := list_failed(_get_results(host, CheckName.ARTIFACTS), CheckName.DNS):
+        yield _describe_unreachable(failed)
 
 
 @check(CheckName.SALT_MASTER)
-def check_salt_master(host: CheckContext) -> CheckFailure | None:
+def check_salt_master(host: CheckContext) -> Failures:
     """Check that the host can reach both Salt master ports, which its minion needs."""
-    failures, _ = _list_failed_connections(host, CheckName.SALT_MASTER)
-    if not failures:
-        return None
-    hint = "allow TCP 4505 and 4506 from this host to the Salt master"
-    return CheckFailure(
-        "; ".join(failures), "connections", _adapt_hint(host, CheckName.SALT_MASTER, hint)
-    )
+    if failed := list_failed(_get_results(host, CheckName.SALT_MASTER), CheckName.DNS):
+        yield _describe_unreachable(failed)
 
 
-def _adapt_hint(host: CheckContext, check_name: CheckName, hint: str) -> str:
-    """Replace the hint to open a firewall if the errors point to another cause."""
-    connections = host.facts.get("connections") or {}
-    for endpoint in host.cluster.select_endpoints(check_name):
-        host_port = join_host_port(endpoint.host, endpoint.port)
-        if connections.get(host_port) == NO_ROUTE:
-            return f"add a route to {endpoint.host} to the host's network configuration"
-        if connections.get(host_port) == REFUSED:
-            return f"check that the server at {host_port} is running; if it is, {hint}"
-    return hint
-
-
-def _list_failed_connections(host: CheckContext, check_name: CheckName) -> tuple[list[str], int]:
-    """Return a message for each of a check's endpoints that failed, and how many it has.
-
-    A hostname that does not resolve counts as not tested, because the ``dns`` check reports it.
-    """
-    endpoints = [
-        endpoint
-        for endpoint in host.cluster.select_endpoints(check_name)
-        if endpoint.host != host.node.address
-    ]
+def _get_results(host: CheckContext, name: CheckName) -> dict[str, str | None]:
+    endpoints = host.cluster.select_endpoints(name)
+    endpoints = [endpoint for endpoint in endpoints if endpoint.host != host.node.address]
     if not endpoints:
         raise UnknownFactError("no endpoint is known")
+    connections = require(host.facts.get("connections"), "connectivity to the cluster")
     lookups = host.facts.get("resolve") or {}
-    failures = []
-    unreported = []
-    unresolved = []
+    results = {}
     for endpoint in endpoints:
-        if lookups.get(endpoint.host, "") != "":
-            unresolved.append(endpoint.host)
-            continue
-        host_port = join_host_port(endpoint.host, endpoint.port)
-        error = require_fact(host.facts.get("connections"), "connections").get(host_port)
-        if error is None:
-            unreported.append(endpoint)
-        elif error:
-            failures.append(f"{endpoint.description} {host_port}: {error}")
-    if unreported and not failures:
-        names = ", ".join(join_host_port(endpoint.host, endpoint.port) for endpoint in unreported)
-        url = format_url("telnet", unreported[0].host, unreported[0].port)
-        raise UnknownFactError(
-            f"could not determine whether the host reaches {names}",
-            Hint("run on the host: ", Command(f"curl --verbose --max-time 5 {shlex.quote(url)}")),
+        target = join_host_port(endpoint.host, endpoint.port)
+        # The check ``dns`` reports a name that does not resolve.
+        resolves = lookups.get(endpoint.host, "") == ""
+        results[f"to {endpoint.description} {target}"] = (
+            connections.get(target) if resolves else None
         )
-    if unresolved and not failures:
-        raise UnknownFactError(
-            f"{unresolved[0]} does not resolve, so the connection was not tested",
-            Hint("run on the host: ", Command(f"getent hosts {unresolved[0]}")),
-            (CheckName.DNS,),
-        )
-    return failures, len(endpoints)
+    return results
+
+
+def _describe_unreachable(failed: list[str], severity: Severity = Severity.ERROR) -> CheckFailure:
+    hint = "check that the server runs, and that routes and firewalls let this host reach that port"
+    return CheckFailure("; ".join(failed), "a connection", hint, severity)
 
 
 def list_etcd_ports(node: NodeSpec) -> tuple[int, ...]:
-    """Return the members' ports that a control-plane node uses. An API server is only a client."""
-    return ETCD_PORTS if node.is_etcd else (CLIENT_PORT,)
+    """Return the members' ports that a node connects to. An API server is only a client."""
+    if node.is_etcd:
+        return ETCD_PORTS
+    return (CLIENT_PORT,) if node.is_master else ()
 
 
 @check(CheckName.ETCD_PEERS)
-def check_etcd_peers(host: CheckContext) -> CheckFailure | None:
-    """Check that the host can reach every current etcd member.
-
-    Connections to other new etcd nodes are covered by the ``etcd-inbound`` check of those nodes.
-    """
-    if not host.node.is_control_plane:
-        return None
+def check_etcd_peers(host: CheckContext) -> Failures:
+    """Check that the host can reach every current etcd member."""
     ports = list_etcd_ports(host.node)
+    if not ports:
+        return
     members = _require_members(host)
-    connections = require_fact(host.facts.get("connections"), "connections")
-    attempts = []
+    connections = require(host.facts.get("connections"), "connectivity to the cluster")
+    results = {}
     for (name, address), port in product(members.items(), ports):
-        host_port = join_host_port(address, port)
-        attempts.append(_Attempt(f"{name} {host_port}", connections.get(host_port)))
-    failures = _list_failed_attempts(attempts)
-    if not failures:
-        return None
-    down = [
+        target = join_host_port(address, port)
+        results[f"to {name} {target}"] = connections.get(target)
+    failed = list_failed(results)
+    down = ",".join(
         name
         for name, address in members.items()
         if name in host.cluster.down_members
         and connections.get(join_host_port(address, CLIENT_PORT))
-    ]
+    )
     if down:
-        return CheckFailure("; ".join(failures), "connections", _suggest_member_repair(down))
-    hint = f"allow TCP {' and '.join(map(str, ports))} from this host to the etcd members"
-    return CheckFailure("; ".join(failures), "connections", hint)
+        # Before 3.5.30 and 3.6.11, etcd accepts no new member while one is down.
+        advice = f"etcd is down on {down}; start it, or remove the node first: "
+        hint = Hint(advice, build_command("remove_node", down))
+        yield CheckFailure("; ".join(failed), "a connection", hint)
+    elif failed:
+        yield _describe_unreachable(failed)
 
 
 @check(CheckName.ETCD_INBOUND)
-def check_etcd_inbound(host: CheckContext) -> CheckFailure | None:
+def check_etcd_inbound(host: CheckContext) -> Failures:
     """Check that every current etcd member and every other new etcd node can reach the host.
 
-    etcd does not run on the host yet, so the facts script listens on the etcd ports while those
-    nodes connect. The check is skipped if an earlier run has already deployed etcd there.
+    etcd does not run there yet, so the facts script listens while those nodes connect.
     """
     if roles.ETCD not in host.new_roles:
-        return None
-    listeners = require_fact(host.facts.get("listen"), "listen")
+        return
+    listeners = require(host.facts.get("listen"), "reachability on the etcd ports")
     if not listeners:
         raise UnknownFactError(
             "the host already has a minion of this name, so its etcd ports were not tested",
             explained_by=(CheckName.LEFTOVERS,),
         )
-    errors = {port: result["problem"] for port, result in listeners.items() if result["problem"]}
-    open_ports = [int(port) for port in listeners if port not in errors]
-    attempts = []
-    for (name, address), port in product(_require_members(host).items(), open_ports):
-        # If the host saw the member's connection arrive, the port is reachable. Otherwise use the
-        # result that the member reported, which is None if it reported nothing.
-        was_received = address in listeners[str(port)]["heard"]
-        error = "" if was_received else host.inbound.get(name, {}).get(port)
-        attempts.append(_Attempt(f"from {name} to {port}", error))
-    attempts.extend(_list_attempts_from_new_nodes(host, open_ports))
-    failures = _list_failed_attempts(attempts)
-    if failures:
+    results: dict[str, str | None] = {}
+    for port, listener in listeners.items():
+        if not listener["problem"]:
+            results |= _get_inbound_results(host, int(port), listener["heard"])
+    if failed := list_failed(results):
         hint = "allow TCP 2379 and 2380 from the etcd members to this host"
-        return CheckFailure("; ".join(failures), "connections", hint)
-    if errors:
-        details = ", ".join(f"{port}: {error}" for port, error in errors.items())
-        causes = tuple(
-            CHECK_BY_LISTEN_ERROR[error]
-            for error in errors.values()
-            if error in CHECK_BY_LISTEN_ERROR
-        )
-        raise UnknownFactError(f"the host cannot listen on {details}", explained_by=causes)
-    return None
+        yield CheckFailure("; ".join(failed), "a connection", hint)
+    for port, listener in listeners.items():
+        if problem := listener["problem"]:
+            causes = (CHECK_BY_LISTEN_ERROR.get(problem, CheckName.PRIVILEGE),)
+            raise UnknownFactError(f"the host cannot listen on {port}: {problem}", None, causes)
 
 
-def _suggest_member_repair(names: Sequence[str]) -> Hint:
-    # Before 3.5.30 and 3.6.11, etcd accepts no new member while one is down, even with a quorum.
-    return Hint(
-        f"etcd is down on {', '.join(names)}; start it, or remove the node first: ",
-        build_command("remove_node", ",".join(names)),
-        "; if its host is permanently off: ",
-        build_command("remove_node", ",".join(names), force=True),
-    )
+def _get_inbound_results(host: CheckContext, port: int, heard: list[str]) -> dict[str, str | None]:
+    members = _require_members(host)
+    results = {
+        name: "" if address in heard else host.inbound.get(name, {}).get(port)
+        for name, address in members.items()
+    }
+    target = join_host_port(host.node.address, port)
+    for name, facts in host.all_host_facts.items():
+        connections = facts.get("connections") or {}
+        if name == host.name or target not in connections:
+            continue
+        # A new node that cannot reach a member either is at fault itself, as ``etcd-peers`` says.
+        is_at_fault = any(connections.get(join_host_port(each, port)) for each in members.values())
+        if not (connections[target] and is_at_fault):
+            results[name] = connections[target]
+    return {f"from {name} to {port}": error for name, error in results.items()}
 
 
 def _require_members(host: CheckContext) -> dict[str, str]:
-    members = dict(host.cluster.etcd_peers)
-    members.pop(host.name, None)
+    members = {name: each for name, each in host.cluster.etcd_peers.items() if name != host.name}
     if not members:
         raise UnknownFactError("no etcd member is known")
     return members
 
 
-def _list_attempts_from_new_nodes(host: CheckContext, ports: Sequence[int]) -> Iterator[_Attempt]:
-    """Yield the connection attempts from the other new etcd nodes to this host.
-
-    A failed attempt is omitted if the connecting node also fails to reach a current member on the
-    same port. The fault then lies with the connecting node, whose ``etcd-peers`` check reports it.
-    """
-    for (name, facts), port in product(host.all_host_facts.items(), ports):
-        connections = facts.get("connections") or {}
-        host_port = join_host_port(host.node.address, port)
-        if name == host.name or host_port not in connections:
-            continue
-        error = connections[host_port]
-        members = host.cluster.etcd_peers.values()
-        is_sender_at_fault = any(connections.get(join_host_port(peer, port)) for peer in members)
-        if not (error and is_sender_at_fault):
-            yield _Attempt(f"from {name} to {port}", error)
-
-
-def _list_failed_attempts(attempts: Sequence[_Attempt]) -> list[str]:
-    """Raise UnknownFactError if none has failed, but some have no known result."""
-    failures = [f"{attempt.description}: {attempt.error}" for attempt in attempts if attempt.error]
-    unknown = [attempt.description for attempt in attempts if attempt.error is None]
-    if unknown and not failures:
-        raise UnknownFactError(
-            f"it is unknown whether a connection works {', '.join(unknown)}",
-            "check that no firewall blocks these connections",
-        )
-    return failures
-
-
 @check(CheckName.BGP)
-def check_bgp(host: CheckContext) -> CheckFailure | None:
+def check_bgp(host: CheckContext) -> Failures:
     """Check that Calico's BGP port is open to and from a MetalK8s host.
 
     Their addresses decide which of two nodes connects to the other, so both directions are needed.
@@ -280,19 +186,14 @@ def check_bgp(host: CheckContext) -> CheckFailure | None:
     IP-in-IP, or a host that already listens on port 179.
     """
     if host.bgp is None:
-        return None
-    inbound, outbound = host.bgp.inbound, host.bgp.outbound
-    failures = [f"to {peer}: {error}" for peer, error in outbound.items() if error]
-    is_blocked = bool(inbound) or len(failures) == len(outbound)
-    if inbound:
-        failures.append(f"from the bootstrap node to {host.bgp.endpoint}: {inbound}")
-    if failures:
-        severity = Severity.ERROR if is_blocked else Severity.WARNING
-        return CheckFailure("; ".join(failures), "connections", BGP_HINT, severity)
-    if inbound is None or None in outbound.values():
-        raise UnknownFactError(
-            f"could not test the connections to and from {host.bgp.endpoint}",
-            BGP_HINT,
-            (CheckName.PRIVILEGE,),
+        return
+    results = {f"to {peer}": error for peer, error in host.bgp.outbound.items()}
+    results[f"from the bootstrap node to {host.bgp.endpoint}"] = host.bgp.inbound
+    if failed := list_failed(results):
+        is_blocked = host.bgp.inbound or all(host.bgp.outbound.values())
+        yield CheckFailure(
+            "; ".join(failed),
+            "a connection",
+            "allow TCP 179 in both directions between this host and every node's workload plane",
+            Severity.ERROR if is_blocked else Severity.WARNING,
         )
-    return None

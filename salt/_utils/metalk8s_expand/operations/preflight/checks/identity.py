@@ -6,9 +6,9 @@ delete the machine ID, disable the kubelet, remove its files. So ``check_renamed
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from statistics import median_high, median_low
 
 from metalk8s_expand.cluster.config.preflight import CheckName
 from metalk8s_expand.cluster.nodes import presence
@@ -16,358 +16,245 @@ from metalk8s_expand.operations.preflight.checks.context import (
     CheckContext,
     CheckFailure,
     ExistingNode,
+    Failures,
     HostFacts,
-    IdentifierKind,
     MachineIndex,
     Severity,
     UnknownFactError,
     check,
-    is_real_mac,
-    require_fact,
+    require,
     suggest_as_root,
 )
-from metalk8s_expand.platform.messages import Command, Hint
+from metalk8s_expand.platform.messages import Hint
 from metalk8s_expand.platform.parsing.addresses import parse_address
 
-Identifiers = list[tuple[IdentifierKind, str | None]]
 KUBELET_FILES = frozenset({"/etc/kubernetes/kubelet.conf", "/var/lib/kubelet/pki"})
+# systemd-machine-id-setup would restore the same ID, from D-Bus's copy or from the VM's UUID.
+RENEW_MACHINE_ID = (
+    "rm -f /var/lib/dbus/machine-id && tr -d - < /proc/sys/kernel/random/uuid > /etc/machine-id"
+)
+UNIQUE = "a unique one"
 
 
 @check(CheckName.HOSTNAME)
-def check_hostname(host: CheckContext) -> CheckFailure | None:
+def check_hostname(host: CheckContext) -> Failures:
     """Check that the hostname matches the node's name.
 
-    A mismatch is only a warning, because the deployment sets the kubelet's node name. It is an
-    error if the hostname is the name of another node.
+    The deployment sets the kubelet's node name, so only another node's hostname is an error.
     """
-    hostname = str(require_fact(host.facts.get("hostname"), "hostname")).lower()
-    short_hostname = hostname.partition(".")[0]
-    short_node_name = host.name.partition(".")[0]
-    if host.name in (hostname, short_hostname) or short_node_name == hostname:
-        return None
-    names = {hostname, short_hostname}
+    hostname = require(host.facts.get("hostname"), "hostname").lower()
+    names = {hostname, hostname.partition(".")[0]}
+    if host.name in names or host.name.partition(".")[0] == hostname:
+        return
     if host.replaced_node:
         names.discard(host.replaced_node.name)
+    command = f"hostnamectl set-hostname {host.name}"
     if any(name in host.all_host_facts or name in host.cluster.nodes for name in names):
-        return CheckFailure(
-            f"{hostname}, which is another node",
-            host.name,
-            Hint(
-                "correct the node's address or ssh:host in the declaration; if this is the right"
-                " host and it is a clone, run as root on it: ",
-                Command(f"hostnamectl set-hostname {host.name}"),
-            ),
-            code="hostname-duplicate",
-        )
-    return CheckFailure(
-        hostname,
-        host.name,
-        suggest_as_root(f"hostnamectl set-hostname {host.name}"),
-        Severity.WARNING,
-        code="hostname-mismatch",
-    )
+        found = f"{hostname}, which is another node"
+        hint = suggest_as_root(command, "if the declared address is right and this is a clone")
+        yield CheckFailure(found, host.name, hint, code="hostname-duplicate")
+    hint = suggest_as_root(command)
+    yield CheckFailure(hostname, host.name, hint, Severity.WARNING, code="hostname-mismatch")
 
 
 @check(CheckName.MACHINE_ID)
-def check_machine_id(host: CheckContext) -> CheckFailure | None:
+def check_machine_id(host: CheckContext) -> Failures:
     """Check that no other host or Node has the same machine ID."""
-    machine_id = str(require_fact(host.facts.get("machine_id"), "machine_id"))
-    # systemd-machine-id-setup would restore the same ID, from D-Bus's copy or from the VM's UUID.
-    hint = Hint(
-        "run as root on the host: ",
-        Command(
-            "rm -f /var/lib/dbus/machine-id && tr -d - < /proc/sys/kernel/random/uuid >"
-            " /etc/machine-id"
-        ),
-        "; then reboot it",
-    )
+    machine_id = require(host.facts.get("machine_id"), "machine ID")
+    hint = Hint(suggest_as_root(RENEW_MACHINE_ID), "; then reboot it")
     if not machine_id:
-        return CheckFailure("none", "a unique one", hint, code="machine-id-missing")
-    duplicates = host.find_duplicates(IdentifierKind.MACHINE_ID, [machine_id])
-    if not duplicates:
-        return None
-    return CheckFailure(
-        f"{machine_id}, also on {', '.join(duplicates)}",
-        "a unique one",
-        hint,
-        code="machine-id-duplicate",
-    )
+        yield CheckFailure("none", UNIQUE, hint, code="machine-id-missing")
+    if others := _find_duplicates(host, CheckName.MACHINE_ID, machine_id):
+        yield CheckFailure(_describe(machine_id, others), UNIQUE, hint, code="machine-id-duplicate")
 
 
 @check(CheckName.PRODUCT_UUID)
-def check_product_uuid(host: CheckContext) -> CheckFailure | None:
+def check_product_uuid(host: CheckContext) -> Failures:
     """Check that no other host or Node has the same product UUID.
 
-    Containers have no product UUID. A missing UUID only matters if another machine has one.
+    Limits: Skip it if the firmware of your machines reports a constant.
     """
-    reported = host.facts.get("product_uuid")
-    if reported is None and IdentifierKind.PRODUCT_UUID not in host.index.kinds:
-        return None
-    uuid = str(require_fact(reported, "product_uuid"))
-    duplicates = host.find_duplicates(IdentifierKind.PRODUCT_UUID, [uuid])
-    if not duplicates:
-        return None
-    return CheckFailure(
-        f"{uuid}, also on {', '.join(duplicates)}",
-        "a unique one",
-        "give the virtual machine a unique UUID in its hypervisor; if the firmware of these"
-        " machines reports a constant, add product-uuid to preflight:skip in the declaration",
-    )
+    # Containers have none. A missing UUID only matters if another machine has one.
+    if CheckName.PRODUCT_UUID not in host.index.names:
+        return
+    uuid = require(host.facts.get("product_uuid"), "product UUID")
+    if others := _find_duplicates(host, CheckName.PRODUCT_UUID, uuid):
+        hint = "give the virtual machine a unique UUID in its hypervisor"
+        yield CheckFailure(_describe(uuid, others), UNIQUE, hint)
 
 
 @check(CheckName.MAC)
-def check_mac(host: CheckContext) -> CheckFailure | None:
+def check_mac(host: CheckContext) -> Failures:
     """Check that the interface with the node's declared address has a unique MAC address.
 
-    Other interfaces are ignored: a management controller, for example, can have the same MAC on
-    many machines. An interface without a MAC, such as a tunnel, cannot be a duplicate.
+    Other interfaces, such as that of a management controller, can have one MAC on many machines.
     """
-    declared = host.node.address
-    mac_by_interface = {
-        name: interface["mac"]
-        for name, interface in host.require_interfaces().items()
-        if declared in interface["addresses"]
-    }
-    macs = [mac for mac in mac_by_interface.values() if mac and is_real_mac(mac)]
-    duplicates = host.find_duplicates(IdentifierKind.MAC, macs)
-    if duplicates:
-        return CheckFailure(
-            f"{', '.join(macs)}, also on {', '.join(duplicates)}",
-            "a unique one",
-            "give the virtual machine's network card a unique MAC address",
-        )
-    if not mac_by_interface and declared in require_fact(host.facts.get("addresses"), "addresses"):
-        raise UnknownFactError("could not determine which interface has the node's address")
-    for name, mac in mac_by_interface.items():
-        if mac is None:
-            raise UnknownFactError(f"could not determine the MAC address of {name}")
-    return None
+    require(host.facts.get("interfaces"), "network interfaces")
+    for name, interface in host.find_interfaces(host.node.address).items():
+        mac = require(interface["mac"], f"MAC address of {name}")
+        if others := _find_duplicates(host, CheckName.MAC, mac):
+            hint = "give the virtual machine's network card a unique MAC address"
+            yield CheckFailure(_describe(mac, others), UNIQUE, hint)
 
 
 @check(CheckName.ADDRESS)
-def check_address(host: CheckContext) -> CheckFailure | None:
+def check_address(host: CheckContext) -> Failures:
     """Check that the host, and no other machine, has the node's address on each plane.
 
-    Limits: It knows the addresses of all Nodes. It finds other machines with ARP probes, so it
-    misses one that is off or behind a router.
+    Limits: It knows the addresses of all Nodes. It finds other machines with ARP, so it misses one
+    that is off or behind a router. Skip it if it reports the MAC of a router with proxy ARP.
     """
     declared = host.node.address
-    addresses = require_fact(host.facts.get("addresses"), "addresses")
+    addresses = require(host.facts.get("addresses"), "addresses")
     if declared not in addresses:
-        usable = []
-        for address in map(parse_address, addresses):
-            if address and not address.is_loopback and not address.is_link_local:
-                usable.append(str(address))
-        return CheckFailure(
-            ", ".join(usable) or "none",
-            declared,
-            "correct the node's address or ssh:host in the declaration",
-            code="address-missing",
-        )
-    if replaced := host.replaced_node:
-        return CheckFailure(
-            f"{declared}, also on Node {replaced.name}, which is not installed on this host",
-            "a unique one",
-            presence.build_replacement_hint(host.node, replaced.status),
-            code="address-of-dead-node",
-        )
-    return _check_known_machines(host) or _check_arp_replies(host)
-
-
-def _list_used_addresses(host: CheckContext) -> list[str]:
-    return [host.node.address, *host.find_plane_addresses(host.cluster.workload_plane)[:1]]
-
-
-def _check_known_machines(host: CheckContext) -> CheckFailure | None:
-    """Report a Node or another new host that has one of the host's addresses in either plane."""
-    cluster = host.cluster
-    used = _list_used_addresses(host)
+        parsed = [ip for ip in map(parse_address, addresses) if ip]
+        usable = ", ".join(str(ip) for ip in parsed if not ip.is_loopback and not ip.is_link_local)
+        hint = "correct the node's address or ssh:host in the declaration"
+        yield CheckFailure(usable or "none", declared, hint, code="address-missing")
+    if host.replaced_node:
+        yield _describe_dead_owner(host, declared, host.replaced_node)
+    used = [declared, *host.workload_addresses[:1]]
     # Calico may detect any address in its plane. On a working node, the others can be virtual IPs.
-    planes = () if host.keeps_installation else (*cluster.control_plane, *cluster.workload_plane)
-    for address in dict.fromkeys([*used, *host.find_plane_addresses(planes)]):
-        owner = host.find_other_owner(address)
-        names = host.find_duplicates(IdentifierKind.ADDRESS, [address]) if address in used else []
-        if owner and address != host.node.address and owner.status.may_be_replaced:
-            return CheckFailure(
-                f"{address}, also on Node {owner.name}, which is no longer in service",
-                "a unique one",
-                Hint(
-                    "give this host another address, or ",
-                    presence.build_replacement_hint(host.node, owner.status),
-                ),
-                code="address-of-dead-node",
+    planes = (*host.cluster.control_plane, *host.cluster.workload_plane)
+    for address in used if host.keeps_installation else [*used, *host.find_plane_addresses(planes)]:
+        others = _find_duplicates(host, CheckName.ADDRESS, address) if address in used else set()
+        if owner := host.find_other_owner(address):
+            others.add(owner.name)
+            if address != declared and owner.status.may_be_replaced:
+                yield _describe_dead_owner(host, address, owner)
+        if others:
+            yield _describe_shared_address(address, others)
+    replies = require(host.facts.get("address_conflicts"), "address conflicts")
+    for address in used:
+        if macs := replies.get(address):
+            yield _describe_shared_address(
+                address, [f"the machine with the MAC {each}" for each in macs]
             )
-        if owner and owner.name not in names:
-            names.append(owner.name)
-        if names:
-            return CheckFailure(
-                f"{address}, also on {', '.join(names)}",
-                "a unique one",
-                "give one of these machines another address; if it is this host, update the"
-                " declaration too",
-                code="address-duplicate",
-            )
-    return None
-
-
-def _check_arp_replies(host: CheckContext) -> CheckFailure | None:
-    """Report a machine on the host's link that claims the node's address in either plane."""
-    conflicts = require_fact(host.facts.get("address_conflicts"), "address_conflicts")
-    used = _list_used_addresses(host)
-    probed = {address: conflicts[address] for address in used if address in conflicts}
-    duplicates = [
-        f"{address}, also on the machine with the MAC {', '.join(macs)}"
-        for address, macs in probed.items()
-        if macs
-    ]
-    if duplicates:
-        return CheckFailure(
-            "; ".join(duplicates),
-            "a unique one",
-            "give one of these machines another address; if it is this host, update the declaration"
-            " too. If that MAC is a router with proxy ARP, add address to preflight:skip in the"
-            " declaration",
-            code="address-duplicate",
-        )
-    if untested := [address for address, macs in probed.items() if macs is None]:
+    if untested := [address for address in used if replies.get(address, []) is None]:
         raise UnknownFactError(
-            f"the ARP probe for {', '.join(untested)} failed or was answered by a proxy",
+            f"the ARP request for {untested[0]} failed or was answered by a proxy",
             "make sure that no other machine has that address",
             (CheckName.PRIVILEGE,),
         )
-    return None
+
+
+def _describe(identifier: str, others: Iterable[str]) -> str:
+    return f"{identifier}, also on {', '.join(sorted(others))}"
+
+
+def _describe_shared_address(address: str, others: Iterable[str]) -> CheckFailure:
+    hint = "give one of these machines another address; if it is this host, also in the declaration"
+    return CheckFailure(_describe(address, others), UNIQUE, hint, code="address-duplicate")
+
+
+def _describe_dead_owner(host: CheckContext, address: str, owner: ExistingNode) -> CheckFailure:
+    found = f"{address}, also on Node {owner.name}, which is no longer in service"
+    hint = presence.build_replacement_hint(host.node, owner.status)
+    return CheckFailure(found, UNIQUE, hint, code="address-of-dead-node")
+
+
+def _find_duplicates(host: CheckContext, kind: CheckName, identifier: str) -> set[str]:
+    """A reinstalled host shares identifiers with its old Node, which only ``address`` reports."""
+    own = {host.name, host.replaced_node.name} if host.replaced_node else {host.name}
+    return set(host.index.names.get(kind, {}).get(identifier.lower(), ())) - own
 
 
 def build_index(hosts: Sequence[CheckContext]) -> MachineIndex:
-    """Index the identifiers of these hosts and of the existing Nodes."""
-    # All hosts normally share the same ``all_host_facts`` and ``cluster`` objects. Read each object
-    # once, because reading them for every host would take quadratic time.
-    shared_facts = {id(host.all_host_facts): host.all_host_facts for host in hosts}
-    clusters = {id(host.cluster): host.cluster for host in hosts}
-    facts_by_name: dict[str, HostFacts] = {}
-    for all_host_facts in shared_facts.values():
-        facts_by_name.update(all_host_facts)
-    for host in hosts:
-        facts_by_name[host.name] = host.facts
-    nodes: dict[str, ExistingNode] = {}
-    for cluster in clusters.values():
-        nodes.update(cluster.nodes)
+    names: dict[CheckName, dict[str, set[str]]] = {}
 
-    names_by_identifier: defaultdict[tuple[IdentifierKind, str], set[str]] = defaultdict(set)
-
-    def add(name: str, identifiers: Identifiers) -> None:
+    def add(name: str, identifiers: Iterable[tuple[CheckName, str | None]]) -> None:
         for kind, value in identifiers:
-            if value and (kind != IdentifierKind.MAC or is_real_mac(str(value))):
-                names_by_identifier[kind, str(value).lower()].add(name)
+            # The MAC of a tunnel or of the loopback is all zeros.
+            if value and (kind != CheckName.MAC or value.strip("0:")):
+                names.setdefault(kind, {}).setdefault(value.lower(), set()).add(name)
 
+    # The hosts share these objects. Reading them once for each host would take quadratic time.
+    facts_by_name: dict[str, HostFacts] = {}
+    for shared in {id(host.all_host_facts): host.all_host_facts for host in hosts}.values():
+        facts_by_name.update(shared)
+    facts_by_name.update((host.name, host.facts) for host in hosts)
     for name, facts in facts_by_name.items():
-        # Malformed facts are reported by that host's checks.
+        # The schema allows null anywhere, which must only affect that host's own checks.
         with suppress(AttributeError, TypeError):
             add(name, _list_host_identifiers(facts))
-    nodes_by_address: defaultdict[str, list[ExistingNode]] = defaultdict(list)
-    for name, node in nodes.items():
-        add(name, _list_node_identifiers(node))
-        for address in node.addresses:
-            nodes_by_address[address].append(node)
-    return MachineIndex(names_by_identifier, _compute_median_skew(hosts), nodes_by_address)
+    for cluster in {id(host.cluster): host.cluster for host in hosts}.values():
+        for name, node in cluster.nodes.items():
+            add(name, _list_node_identifiers(node))
+    return MachineIndex(names, _compute_median_skew(hosts))
 
 
-def _list_host_identifiers(facts: HostFacts) -> Identifiers:
-    identifiers: Identifiers = [
-        (IdentifierKind.MACHINE_ID, facts.get("machine_id")),
-        (IdentifierKind.PRODUCT_UUID, facts.get("product_uuid")),
-    ]
-    for address in facts.get("addresses") or ():
-        identifiers.append((IdentifierKind.ADDRESS, address))
-    for interface in (facts.get("interfaces") or {}).values():
-        identifiers.append((IdentifierKind.MAC, interface.get("mac")))
-    return identifiers
+def _list_host_identifiers(facts: HostFacts) -> Iterator[tuple[CheckName, str | None]]:
+    yield CheckName.MACHINE_ID, facts.get("machine_id")
+    yield CheckName.PRODUCT_UUID, facts.get("product_uuid")
+    yield from ((CheckName.ADDRESS, address) for address in facts.get("addresses") or ())
+    yield from ((CheckName.MAC, each["mac"]) for each in (facts.get("interfaces") or {}).values())
 
 
-def _list_node_identifiers(node: ExistingNode) -> Identifiers:
-    identifiers: Identifiers = [(IdentifierKind.MACHINE_ID, node.machine_id)]
+def _list_node_identifiers(node: ExistingNode) -> Iterator[tuple[CheckName, str | None]]:
+    yield CheckName.MACHINE_ID, node.machine_id
     # If the firmware has no UUID, the kubelet reports the machine ID as the system UUID.
     if node.product_uuid.replace("-", "").lower() != node.machine_id.lower():
-        identifiers.append((IdentifierKind.PRODUCT_UUID, node.product_uuid))
-    identifiers.extend((IdentifierKind.ADDRESS, address) for address in node.addresses)
-    identifiers.extend((IdentifierKind.MAC, mac) for mac in node.macs)
-    return identifiers
+        yield CheckName.PRODUCT_UUID, node.product_uuid
+    yield from ((CheckName.ADDRESS, address) for address in node.addresses)
+    yield from ((CheckName.MAC, mac) for mac in node.macs)
 
 
 def _compute_median_skew(hosts: Sequence[CheckContext]) -> float | None:
-    """Of two middle values, take the one that is closer to zero."""
-    skews = []
-    for host in hosts:
-        with suppress(UnknownFactError, TypeError, ValueError):
-            skews.append(host.clock_skew)
-    if not skews:
-        return None
-    skews.sort()
-    lower_median = skews[(len(skews) - 1) // 2]
-    upper_median = skews[len(skews) // 2]
-    return min(lower_median, upper_median, key=abs)
+    """Of two middle values, take the one that is closer to the master's clock."""
+    skews = [time - host.now for host in hosts if (time := host.facts.get("time")) is not None]
+    return min(median_low(skews), median_high(skews), key=abs) if skews else None
 
 
 def check_renamed(host: CheckContext) -> CheckFailure | None:
-    """Return a failure if the host is already in the cluster under a different node name."""
-    existing = _find_node_on_host(host)
-    if existing is None:
-        return None
-    has_same_address = any(
-        existing in host.index.nodes_by_address.get(address, ())
-        for address in host.facts.get("addresses") or ()
-    )
-    return CheckFailure(
-        f"this host is node {existing.name}",
-        "a host that is not in the cluster",
-        presence.build_rename_hint(host.node, existing.status, not has_same_address),
-        code="stale-node-renamed",
-    )
+    """Return a failure if the host is already in the cluster under another name.
+
+    Finding that Node's minion or kubelet is not enough, because a cloned VM has them too. The host
+    must also have the Node's address or, if the Node is not Ready, its product UUID.
+    """
+    at_address = [
+        node for each in host.facts.get("addresses") or () for node in _list_nodes_at(host, each)
+    ]
+    candidates = list(at_address)
+    named = host.cluster.nodes.get(host.facts.get("minion_id") or "")
+    uuid = (host.facts.get("product_uuid") or "").lower()
+    if named and not named.status.ready and uuid and uuid == named.product_uuid.lower():
+        candidates.append(named)
+    for existing in candidates:
+        if _has_installation_of(host, existing):
+            return CheckFailure(
+                f"this host is node {existing.name}",
+                "a host that is not in the cluster",
+                presence.build_rename_hint(host.node, existing.status, existing not in at_address),
+                code="stale-node-renamed",
+            )
+    return None
 
 
 def find_replaced_node(host: CheckContext) -> ExistingNode | None:
-    """Return the dead Node whose IP address this freshly installed host has taken over."""
+    """Return the dead Node whose address this freshly installed host has taken over."""
     if host.facts.get("leftovers") is None or has_kubelet(host):
         return None
-    for existing in host.index.nodes_by_address.get(host.node.address, ()):
-        if existing.name != host.name and existing.status.may_be_replaced:
-            return existing
-    return None
+    owners = _list_nodes_at(host, host.node.address)
+    return next((node for node in owners if node.status.may_be_replaced), None)
 
 
-def _find_node_on_host(host: CheckContext) -> ExistingNode | None:
-    """Return the existing Node that runs on this host under a different name, or None.
-
-    Finding the Node's minion or kubelet on the host is not enough, because a cloned VM has them
-    too. The host must also have the Node's address or, if the Node is not Ready, its product UUID.
-    """
-    for address in host.facts.get("addresses") or ():
-        for existing in host.index.nodes_by_address.get(address, ()):
-            if _has_installation_of(host, existing):
-                return existing
-    # A host that got a new address along with its new name still has the same hardware.
-    minion_node = host.cluster.nodes.get(host.facts.get("minion_id") or "")
-    if minion_node is None or minion_node.status.ready:
-        return None
-    uuid = str(host.facts.get("product_uuid") or "").lower()
-    has_same_hardware = bool(uuid) and uuid == minion_node.product_uuid.lower()
-    if has_same_hardware and _has_installation_of(host, minion_node):
-        return minion_node
-    return None
+def _list_nodes_at(host: CheckContext, address: str) -> list[ExistingNode]:
+    """Return the Nodes of other names that have this address in their status."""
+    owners = host.cluster.owners_by_address.get(address, ())
+    return [node for node in owners if node.name != host.name and address in node.addresses]
 
 
 def _has_installation_of(host: CheckContext, existing: ExistingNode) -> bool:
-    """Return whether the host has the minion or the kubelet of a Node of another name."""
     if existing.name == host.name or host.has_own_minion:
         return False
     if host.facts.get("minion_id") == existing.name:
         return True
     # The machine ID alone proves nothing: all VMs created from a template may share it.
-    machine_id = str(host.facts.get("machine_id") or "").lower()
+    machine_id = (host.facts.get("machine_id") or "").lower()
     return bool(machine_id) and machine_id == existing.machine_id.lower() and has_kubelet(host)
 
 
 def has_kubelet(host: CheckContext) -> bool:
-    service = (host.facts.get("services") or {}).get("kubelet")
+    service = (host.facts.get("services") or {}).get("kubelet") or {}
     has_files = not KUBELET_FILES.isdisjoint(host.facts.get("leftovers") or ())
-    return has_files or bool(service and service.get("active"))
+    return has_files or bool(service.get("active"))

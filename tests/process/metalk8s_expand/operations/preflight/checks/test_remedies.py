@@ -5,9 +5,19 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
+from metalk8s_expand.operations.preflight.checks.context import CheckContext
 from tests.advice import extract_command
-from tests.unit.metalk8s_expand.operations.preflight.checks.hosts import FAULTS, host
-from tests.unit.metalk8s_expand.operations.preflight.checks.test_remedies import find_remedy, write
+from tests.unit.metalk8s_expand.operations.preflight.checks.hosts import (
+    FAULTS,
+    host,
+    run_checks,
+    write,
+)
+
+
+def find_remedy(faulty: CheckContext) -> str:
+    [finding] = run_checks(faulty)
+    return finding.hint.text
 
 
 def follow(remedy: str, root: Path) -> None:

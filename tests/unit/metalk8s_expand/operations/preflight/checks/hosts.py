@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import copy
 import dataclasses
-import json
 from collections.abc import Mapping
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.cluster.config.preflight import Thresholds
@@ -30,10 +30,10 @@ from metalk8s_expand.operations.preflight.checks.context import (
 )
 from metalk8s_expand.operations.preflight.findings import Finding
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
-from tests.unit.metalk8s_expand.operations.preflight.checks import firewalls
 
 E = checks_context.Severity.ERROR
 W = checks_context.Severity.WARNING
+U = checks_context.Severity.UNKNOWN
 NAME, ADDRESS, MAC = "cp-1", "10.200.0.11", "52:54:00:00:00:11"
 UUID = "4c4c4544-0031-3010-8051-b4c04f4d3232"
 NOW = 1000.0
@@ -48,7 +48,7 @@ EXT4 = {
 }
 MASTER_KEY = "-----BEGIN PUBLIC KEY-----\nbWFzdGVy\n-----END PUBLIC KEY-----"
 MINION_KEY = "-----BEGIN PUBLIC KEY-----\nbWluaW9u\n-----END PUBLIC KEY-----"
-FILTERS = json.loads(firewalls.RECORDING.read_text(encoding="utf-8"))
+FORWARD_POLICY = {"name": "ip filter FORWARD", "legacy": False, "by_policy": True, "has_exceptions": False}  # fmt: skip
 UNAVAILABLE: DnfResult = {"outcome": "failed", "output": "Error: Failed to download metadata for repo 'os': 404"}  # fmt: skip
 EXCLUDED: DnfResult = {"outcome": "failed", "output": "All matches were filtered out by exclude filtering for argument: kubelet"}  # fmt: skip
 
@@ -69,7 +69,7 @@ FACTS: dict[str, Any] = {
     "machine_id": "a" * 32,
     "product_uuid": UUID,
     "interfaces": {
-        "lo": {"mac": "00:00:00:00:00:00", "addresses": ["127.0.0.1", "::1"]},
+        "lo": interface("127.0.0.1", "::1", mac="00:00:00:00:00:00"),
         "host0": interface(ADDRESS, "fe80::1", mac=MAC),
     },
     "addresses": [ADDRESS, "127.0.0.1", "::1", "fe80::1"],
@@ -113,7 +113,7 @@ FACTS: dict[str, Any] = {
     },
     "listen": {"2379": {"problem": "", "heard": []}, "2380": {"problem": "", "heard": []}},
     "resolve": {},
-    "name_servers": {"10.200.0.53": True},
+    "name_servers": ["10.200.0.53"],
     "resolved_servers": [],
     "fsync": {"path": "/var/lib", "problem": "", "writes": 500, "p99_ms": 2.0},
     "packages": [],
@@ -121,7 +121,7 @@ FACTS: dict[str, Any] = {
     "services": {},
     "paths": {"10.200.0.10": {"gateway": "", "mtu": 1500, "passes": True}},
     "workload_paths": {},
-    "filters": FILTERS["no rules"],
+    "dropping_chains": [],
     "elapsed": 0.1,
     "time": NOW,
 }
@@ -216,6 +216,13 @@ def checks(*hosts: CheckContext) -> list[tuple[str, str]]:
     return [(finding.check, finding.severity) for finding in run_checks(*hosts)]
 
 
+def write(root: Path, name: str, text: str) -> Path:
+    path = root / name
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    return path
+
+
 def cluster_with(**changes: Any) -> ClusterFacts:
     return dataclasses.replace(CLUSTER, **changes)
 
@@ -288,9 +295,9 @@ ROCKY: dict[str, Any] = {
     "swap": True,
 }  # fmt: skip
 
-BEHIND_STUB = {"name_servers": {"127.0.0.53": True}, "resolved_servers": ["10.200.0.53"]}
+BEHIND_STUB = {"name_servers": ["127.0.0.53"], "resolved_servers": ["10.200.0.53"]}
 
-# Check, severity, words of the finding, and a host with one fault.
+# Code, severity, words of the finding, and a host with one fault.
 FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("os", W, "debian 11", host({"system|version": "11"})),
     ("os", W, "debian of unknown version", host({"system|version": ""})),
@@ -302,38 +309,35 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("architecture", E, "x86_64", host(cluster=cluster_with(architecture="arm64"))),
     ("architecture", E, "aarch64", metalk8s({"architecture": "aarch64"})),
     ("python", E, "3.8.10", host({"python": [3, 8, 10]})),
-    ("python", W, "3.6.8", host({"python": [3, 6, 8]}, cluster=cluster_with(pre_flight="/etc/salt/ssh-preflight.sh"))),
     ("privilege", E, "uid 1000", host({"uid": 1000})),
     ("systemd", E, "another init system", host({"systemd": False})),
     ("clock", E, "+5.1 s from the master", host({"time": 1005.1})),
     ("clock", E, "-100.0 s from the master", host({"time": 900.0})),
-    ("hostname", W, "localhost", host({"hostname": "localhost"})),
-    ("hostname", E, "bootstrap, which is another node", host({"hostname": "bootstrap"})),
-    ("hostname", E, "cp-2, which is another node", host({"hostname": "cp-2"}, others={"cp-2": other(12)})),
-    ("hostname", E, "cp-2.example.com, which is another", host({"hostname": "cp-2.example.com"}, others={"cp-2": other(12)})),
-    ("machine-id", E, "none", host({"machine_id": ""})),
-    ("machine-id", E, "also on cp-2", host(others={"cp-2": other(12, {"machine_id": "a" * 32})})),
-    ("machine-id", E, "also on bootstrap", host({"machine_id": "B" * 32})),
+    ("hostname-mismatch", W, "localhost", host({"hostname": "localhost"})),
+    ("hostname-duplicate", E, "bootstrap, which is another node", host({"hostname": "bootstrap"})),
+    ("hostname-duplicate", E, "cp-2, which is another node", host({"hostname": "cp-2"}, others={"cp-2": other(12)})),
+    ("hostname-duplicate", E, "cp-2.example.com, which is another", host({"hostname": "cp-2.example.com"}, others={"cp-2": other(12)})),
+    ("machine-id-missing", E, "none", host({"machine_id": ""})),
+    ("machine-id-duplicate", E, "also on cp-2", host(others={"cp-2": other(12, {"machine_id": "a" * 32})})),
+    ("machine-id-duplicate", E, "also on bootstrap", host({"machine_id": "B" * 32})),
     ("product-uuid", E, "also on cp-2", host(others={"cp-2": other(12, {"product_uuid": UUID.upper()})})),
     ("product-uuid", E, "also on bootstrap", host({"product_uuid": "UUID-B"})),
     ("mac", E, "also on cp-2", host(others={"cp-2": other(12, {"interfaces|host0|mac": MAC.upper()})})),
     ("mac", E, "also on bootstrap", host({"interfaces|host0|mac": "52:54:00:00:00:10"})),
-    ("address", E, "10.200.0.99", host({"addresses": ["10.200.0.99", "127.0.0.1"]})),
-    ("address", E, "none", host({"addresses": ["127.0.0.1"]})),
-    ("address", E, "also on cp-2", host(others={"cp-2": other(12, {"addresses": [ADDRESS, "10.200.0.12"]})})),
-    ("address", E, "also on old", host(cluster=cluster_with_node("old", addresses=(ADDRESS,)))),
-    ("address", E, "52:54:00:00:00:99", host({"address_conflicts": {ADDRESS: ["52:54:00:00:00:99"]}})),
-    ("swap", E, "on", host({"swap": True})),
-    ("swap", W, "on", host({"swap": True}, cluster=cluster_with(accepts_swap=True))),
-    ("swap", W, "after the next boot", host({"swap_at_boot": True})),
-    ("swap", W, "on", metalk8s({"swap": True})),
+    ("address-missing", E, "10.200.0.99", host({"addresses": ["10.200.0.99", "127.0.0.1"]})),
+    ("address-missing", E, "none", host({"addresses": ["127.0.0.1"]})),
+    ("address-duplicate", E, "also on cp-2", host(others={"cp-2": other(12, {"addresses": [ADDRESS, "10.200.0.12"]})})),
+    ("address-duplicate", E, "also on old", host(cluster=cluster_with_node("old", addresses=(ADDRESS,)))),
+    ("address-duplicate", E, "52:54:00:00:00:99", host({"address_conflicts": {ADDRESS: ["52:54:00:00:00:99"]}})),
+    ("swap-on", E, "on", host({"swap": True})),
+    ("swap-at-boot", W, "after the next boot", host({"swap_at_boot": True})),
     ("cgroups", E, "version 2 without memory", host({"cgroups|controllers": ["cpuset", "cpu", "pids"]})),
     ("cgroups", E, "version 1 without cpuset, pids", host({"cgroups": {"version": 1, "controllers": ["cpu", "memory"]}})),
-    ("cgroups", W, "version 1", host({"cgroups|version": 1}, cluster=cluster_with(refuses_cgroup_v1=True))),
+    ("cgroups-v1", W, "version 1", host({"cgroups|version": 1}, cluster=cluster_with(refuses_cgroup_v1=True))),
     ("kernel-modules", E, "no br_netfilter", host({"modules|br_netfilter": "missing", "modules|overlay": None})),
-    ("sysctls", E, "ip_forward = 0 in /etc/sysctl.d/99-hard.conf",
+    ("sysctls-overridden", E, "ip_forward = 0 in /etc/sysctl.d/99-hard.conf",
      host({"sysctl_files": [["/etc/sysctl.d/99-hard.conf", "net.ipv4.ip_forward", "0"]]})),
-    ("sysctls", W, "max_user_instances = 16", host({"sysctls|fs.inotify.max_user_instances": "16"})),
+    ("sysctls-too-low", W, "max_user_instances = 16", host({"sysctls|fs.inotify.max_user_instances": "16"})),
     ("cpu", E, "1", host({"cpus": 1})),
     ("memory", E, "1699 MB", host({"memory_mb": 1699})),
     ("disk", E, "4999 MB free at /data for /var/lib/containerd", host(directory_with(CONTAINERD, mount="/data", free_mb=4999))),
@@ -345,86 +349,84 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
     # Each directory would fit alone.
     ("disk", E, "400 MB free at /sw", host({**directory_with("/opt", mount="/sw", free_mb=400), **directory_with("/usr/local", mount="/sw", free_mb=400)})),
     ("disk", W, "5 MB free at /opt", host({**directory_with("/opt", mount="/opt", free_mb=5), "minion_id": NAME})),
-    ("filesystem", E, "read-only: /usr", metalk8s(directory_with("/usr", mount="/usr", read_only=True))),
+    ("filesystem-read-only", E, "read-only: /usr", metalk8s(directory_with("/usr", mount="/usr", read_only=True))),
     ("disk", E, "7 inodes", host(directory_with(KUBELET, free_inodes=7))),
-    ("filesystem", E, "nfs4 at /mnt", host(directory_with(CONTAINERD, type="nfs4", mount="/mnt", free_mb=None))),
-    ("filesystem", E, "overlay at /", host(directory_with(CONTAINERD, type="overlay"))),
-    ("filesystem", E, "tmpfs at /run/etcd", host(directory_with(ETCD, type="tmpfs", mount="/run/etcd"))),
-    ("filesystem", E, "nfs4 at /", host(directory_with(ETCD, type="nfs4"))),
-    ("filesystem", W, "overlay at /", host(directory_with(ETCD, type="overlay"))),
-    ("filesystem", E, "fuse.sshfs", host(directory_with(CONTAINERD, type="fuse.sshfs"))),
-    ("filesystem", E, "ftype=0", host(directory_with(CONTAINERD, type="xfs", ftype=False))),
-    ("filesystem", E, "read-only: /etcd", host(directory_with(ETCD, read_only=True, mount="/etcd"))),
-    ("filesystem", W, "bcachefs", host(directory_with(CONTAINERD, type="bcachefs"))),
+    ("filesystem-unsuitable-for-images", E, "nfs4 at /mnt", host(directory_with(CONTAINERD, type="nfs4", mount="/mnt", free_mb=None))),
+    ("filesystem-unsuitable-for-images", E, "overlay at /", host(directory_with(CONTAINERD, type="overlay"))),
+    ("filesystem-unsuitable-for-etcd", E, "tmpfs at /run/etcd", host(directory_with(ETCD, type="tmpfs", mount="/run/etcd"))),
+    ("filesystem-unsuitable-for-etcd", E, "nfs4 at /", host(directory_with(ETCD, type="nfs4"))),
+    ("filesystem-unsuitable-for-etcd", W, "overlay at /", host(directory_with(ETCD, type="overlay"))),
+    ("filesystem-unsuitable-for-images", E, "fuse.sshfs", host(directory_with(CONTAINERD, type="fuse.sshfs"))),
+    ("filesystem-xfs-ftype", E, "ftype=0", host(directory_with(CONTAINERD, type="xfs", ftype=False))),
+    ("filesystem-read-only", E, "read-only: /etcd", host(directory_with(ETCD, read_only=True, mount="/etcd"))),
+    ("filesystem-unsuitable-for-images", W, "bcachefs", host(directory_with(CONTAINERD, type="bcachefs"))),
     ("fsync", W, "10.1 ms", host({"fsync|p99_ms": 10.1})),
     ("fsync", E, "100.1 ms", host({"fsync|p99_ms": 100.1})),
     ("ports", E, "10250", host({"ports": [22, 10250]})),
     # If another process listens on 2379, it is unknown whether the members could reach etcd there.
     ("ports", E, "2379", host({"ports": [2379], "listen|2379|problem": "EADDRINUSE"},
                               inbound={"bootstrap": {2379: "connection refused", 2380: ""}})),
-    ("packages", E, "containerd.io, docker-ce", host({"packages": ["containerd.io", "docker-ce"],
+    ("packages-conflict", E, "containerd.io, docker-ce", host({"packages": ["containerd.io", "docker-ce"],
                                                       "services": {"docker": {"active": True, "enabled": True}}})),
-    ("packages", E, "/etc/kubernetes/manifests", metalk8s({"missing_directories": ["/etc/kubernetes/manifests"]})),
+    ("packages-missing-directory", E, "/etc/kubernetes/manifests", metalk8s({"missing_directories": ["/etc/kubernetes/manifests"]})),
     # The deployment of this host has already failed for this reason.
-    ("packages", E, "/etc/kubernetes/manifests", metalk8s({"missing_directories": ["/etc/kubernetes/manifests"], "minion_id": NAME})),
+    ("packages-missing-directory", E, "/etc/kubernetes/manifests", metalk8s({"missing_directories": ["/etc/kubernetes/manifests"], "minion_id": NAME})),
     ("services", E, "firewalld runs", host({"services": {"firewalld": {"active": True, "enabled": True}}})),
     ("services", E, "docker runs", host({"services": {"docker": {"active": True, "enabled": False}}})),
-    ("services", E, "masked: salt-minion", host({"services": {"salt-minion": {"active": False, "enabled": False, "masked": True}}})),
+    ("services-masked", E, "masked: salt-minion", host({"services": {"salt-minion": {"active": False, "enabled": False, "masked": True}}})),
     ("services", W, "ufw is enabled", host({"services": {"ufw": {"active": False, "enabled": True}}})),
-    ("selinux", E, "enforcing", host({"selinux|mode": "enforcing"})),
-    ("selinux", W, "until the next boot", host({"selinux": {"mode": "permissive", "configured": "enforcing"}})),
-    ("sysctls", E, "ip_forward = 0 in /etc/sysctl.d/70-x.conf",
+    ("selinux-enforcing", E, "enforcing", host({"selinux|mode": "enforcing"})),
+    ("selinux-enforcing-at-boot", W, "until the next boot", host({"selinux": {"mode": "permissive", "configured": "enforcing"}})),
+    ("sysctls-overridden", E, "ip_forward = 0 in /etc/sysctl.d/70-x.conf",
      metalk8s({"sysctl_files": [["/etc/sysctl.d/70-x.conf", "net.ipv4.ip_forward", "0"]]})),
-    ("sysctls", E, "max_user_instances = 1024",
+    ("sysctls-overridden", E, "max_user_instances = 1024",
      metalk8s({"sysctl_files": [["/etc/sysctl.d/70-x.conf", "fs.inotify.max_user_instances", "1024"]]})),
-    ("sysctls", E, "/etc/sysctl.conf sets vm.swappiness",
+    ("sysctls-file-rejected", E, "/etc/sysctl.conf sets vm.swappiness",
      metalk8s({"sysctl_ini": {"/etc/sysctl.conf": {"problem": "sets vm.swappiness more than once", "values": {}}}})),
     ("ports", E, "6443 (haproxy)", metalk8s({"ports": [22, 6443], "listeners": [["0.0.0.0", 6443, "haproxy"]]})),
     ("ports", E, "9100 (an unknown process)", metalk8s({"ports": [9100], "listeners": [[ADDRESS, 9100, ""]]}, roles.NODE)),
     ("ports", E, "9099 (nginx)", metalk8s({"ports": [9099], "listeners": [["::", 9099, "nginx"]]}, roles.NODE)),
     # Not in the list of a worker, but the deployment's own proxy needs it.
     ("ports", E, "7443", metalk8s({"ports": [7443], "listeners": []}, roles.NODE)),
-    ("packages", E, "docker-ce", metalk8s({"packages": ["docker-ce"]})),
-    ("packages", W, "podman is installed", metalk8s({"packages": ["podman"]})),
+    ("packages-conflict", E, "docker-ce", metalk8s({"packages": ["docker-ce"]})),
+    ("packages-possible-conflict", W, "podman is installed", metalk8s({"packages": ["podman"]})),
     ("services", E, "firewalld runs", metalk8s({"services": {"firewalld": {"active": True, "enabled": True}}})),
     ("services", E, "firewalld is enabled", metalk8s({"services": {"firewalld": {"active": False, "enabled": True}}})),
-    ("services", E, "masked: kubelet", metalk8s({"services": {"kubelet": {"active": False, "enabled": False, "masked": True}}})),
+    ("services-masked", E, "masked: kubelet", metalk8s({"services": {"kubelet": {"active": False, "enabled": False, "masked": True}}})),
     ("services", W, "k3s runs", metalk8s({"services": {"k3s": {"active": True, "enabled": True}}})),
-    ("network", E, f"{ADDRESS} inside the Pod network", host(cluster=cluster_with(pod_cidr="10.200.0.0/16"))),
-    ("network", E, f"{ADDRESS} is IPv4, but the Pod network fd00:233::/48 is IPv6",
+    ("network-overlap", E, f"{ADDRESS} inside the Pod network", host(cluster=cluster_with(pod_cidr="10.200.0.0/16"))),
+    ("network-family", E, f"{ADDRESS} is IPv4, but the Pod network fd00:233::/48 is IPv6",
      host(cluster=cluster_with(pod_cidr="fd00:233::/48"))),
-    ("network", W, "10.96.7.7 inside the Service", host({"interfaces|eth1": interface("10.96.7.7")})),
-    ("planes", E, "no address in the workload plane (10.150.0.0/24)", host(cluster=cluster_with(**PLANES))),
-    ("planes", E, "no address in the control plane (192.0.2.0/24)",
+    ("network-overlap", W, "10.96.7.7 inside the Service", host({"interfaces|eth1": interface("10.96.7.7")})),
+    ("planes-no-address", E, "no address in the workload plane (10.150.0.0/24)", host(cluster=cluster_with(**PLANES))),
+    ("planes-no-address", E, "no address in the control plane (192.0.2.0/24)",
      host(cluster=cluster_with(control_plane=("192.0.2.0/24",), workload_plane=("10.200.0.0/24",)))),
-    ("planes", E, f"{ADDRESS} is declared and is not in the control plane (10.7.0.0/24)",
+    ("planes-no-address", E, f"{ADDRESS} is declared and is not in the control plane (10.7.0.0/24)",
      host({"interfaces|eth1": interface("10.7.0.5")}, cluster=cluster_with(control_plane=("10.7.0.0/24",)))),
-    ("planes", W, f"{ADDRESS}, 10.200.0.99 are all in the control plane",
+    ("planes-several-addresses", W, f"{ADDRESS}, 10.200.0.99 are all in the control plane",
      metalk8s({"interfaces|eth1": interface("10.200.0.99")})),
-    ("planes", E, f"{ADDRESS}, 10.200.0.9 are all in the control plane",
+    ("planes-several-addresses", E, f"10.200.0.9, {ADDRESS} are all in the control plane",
      metalk8s({"interfaces|eth1": interface("10.200.0.9")})),
     ("route", E, "none to 10.96.0.0/12: no route to the network", host({"route": "no route to the network"})),
     ("subnet", E, "10.200.0.10 is behind the gateway 10.7.0.1", host({"paths|10.200.0.10|gateway": "10.7.0.1"})),
     ("mtu", E, "packets of 9000 bytes do not arrive at 10.200.0.10", host({"paths|10.200.0.10": {"gateway": "", "mtu": 9000, "passes": False}})),
     ("mtu", W, "those of TCP do", host({"paths|10.200.0.10": {"gateway": "", "mtu": 9000, "passes": False, "tcp_passes": True}})),
-    ("links", E, "host0 (10.200.0.11, control plane) has no carrier", host({"interfaces|host0|carrier": False})),
-    ("links", E, "has no carrier", host({"system": ROCKY["system"], "interfaces|host0|carrier": False}, cluster=replace(METALK8S, workload_mtu=None))),
+    ("links-no-carrier", E, "host0 (10.200.0.11, control plane) has no carrier", host({"interfaces|host0|carrier": False})),
+    ("links-no-carrier", E, "has no carrier", host({"system": ROCKY["system"], "interfaces|host0|carrier": False}, cluster=replace(METALK8S, workload_mtu=None))),
     ("bgp", E, "timed out", replace(host(), bgp=BgpConnections(f"{ADDRESS}:179", "timed out", {}))),
-    ("firewall", E, "the chain inet site base drops TCP 10250, TCP 6443", host({"filters": FILTERS["nft: input, reject"]})),
-    ("firewall", E, "the chain ip filter FORWARD drops the traffic of Pods", host({"filters": FILTERS["iptables-nft: forward policy"]})),
-    ("repositories", E, "exclude filtering", replace(metalk8s({}), dnf=EXCLUDED)),
-    ("repositories", W, "404", replace(metalk8s({"minion_id": NAME}), dnf=UNAVAILABLE)),
-    ("packages", E, "Connection closed", replace(metalk8s({}), copy=CopyResult("scp: Connection closed", True))),
-    ("dns", E, "store.example.com: the name does not resolve",
+    ("firewall", E, "TCP 10250: connection refused", replace(host(), server_ports={10250: "connection refused", 6443: ""})),
+    ("firewall", E, "the chain ip filter FORWARD drops the traffic of Pods", host({"dropping_chains": [FORWARD_POLICY]})),
+    ("repositories-dnf-failed", E, "exclude filtering", replace(metalk8s({}), dnf=EXCLUDED)),
+    ("repositories-unavailable", W, "404", replace(metalk8s({"minion_id": NAME}), dnf=UNAVAILABLE)),
+    ("packages-copy-failed", E, "Connection closed", replace(metalk8s({}), copy=CopyResult("scp: Connection closed", True))),
+    ("dns-unresolved", E, "store.example.com: the name does not resolve",
      host({"resolve": {"store.example.com": "the name does not resolve"}, "connections|store.example.com:80": None},
           cluster=NAMED)),
-    ("dns", E, "no answer in time", host({"resolve": {"store.example.com": None}}, cluster=NAMED)),
-    ("dns", W, "no answer from 10.200.0.53", host({"name_servers": {"10.200.0.53": False}})),
-    ("dns", W, "no answer from 192.0.2.1", host({"name_servers": {"10.200.0.53": True, "192.0.2.1": False}})),
-    *(("dns", W, f"loopback: {server}", host({"name_servers": {server: True}})) for server in ("127.0.0.53", "::1", "0.0.0.0")),
-    ("dns", W, "loopback", metalk8s(BEHIND_STUB)),
-    ("dns", E, "loopback", metalk8s(BEHIND_STUB, roles.INFRA)),
-    ("dns", W, "loopback", host(BEHIND_STUB, cluster=cluster_with(resolv_conf="/etc/resolv.conf"))),
+    ("dns-unresolved", E, "no answer in time", host({"resolve": {"store.example.com": None}}, cluster=NAMED)),
+    *(("dns-loopback-only", W, f"loopback: {server}", host({"name_servers": [server]})) for server in ("127.0.0.53", "::1", "0.0.0.0")),
+    ("dns-loopback-only", W, "loopback", metalk8s(BEHIND_STUB)),
+    ("dns-loopback-only", E, "loopback", metalk8s(BEHIND_STUB, roles.INFRA)),
+    ("dns-loopback-only", W, "loopback", host(BEHIND_STUB, cluster=cluster_with(resolv_conf="/etc/resolv.conf"))),
     ("api", E, "API server of bootstrap 10.200.0.10:6443: no answer", host({"connections|10.200.0.10:6443": "no answer"})),
     ("api", W, "B 10.200.0.12:6443", host({"connections|10.200.0.12:6443": "no answer"}, cluster=TWO_APIS)),
     ("artifacts", E, "8080: connection refused", host({"connections|10.200.0.10:8080": "connection refused"})),
@@ -433,19 +435,19 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("etcd-inbound", E, "from bootstrap to 2380: no answer", host(inbound={"bootstrap": {2379: "", 2380: "no answer"}})),
     ("etcd-inbound", E, "from cp-2 to 2380: no answer",
      host(others={"cp-2": other(12, {f"connections|{ADDRESS}:2379": "", f"connections|{ADDRESS}:2380": "no answer"})})),
-    ("leftovers", E, "/var/lib/etcd/member", host({"leftovers": ["/var/lib/etcd/member"]})),
-    ("leftovers", E, "of the minion w-7", host({"leftovers": ["/etc/salt/pki/minion/minion.pem"], "minion_id": "w-7"})),
-    ("leftovers", E, "/etc/kubernetes/pki", host({"leftovers": ["/etc/kubernetes/pki"], "minion_id": NAME, "master_key": "xx"},
+    ("leftovers-files", E, "/var/lib/etcd/member", host({"leftovers": ["/var/lib/etcd/member"]})),
+    ("leftovers-files", E, "of the minion w-7", host({"leftovers": ["/etc/salt/pki/minion/minion.pem"], "minion_id": "w-7"})),
+    ("leftovers-files", E, "/etc/kubernetes/pki", host({"leftovers": ["/etc/kubernetes/pki"], "minion_id": NAME, "master_key": "xx"},
                                                  cluster=cluster_with(master_key=compute_fingerprint(MASTER_KEY)))),
-    ("leftovers", E, "the interfaces cni0, kube-ipvs0 of another", metalk8s({"leftovers": ["/sys/class/net/cni0", "/sys/class/net/kube-ipvs0"]})),
+    ("leftovers-interfaces", E, "the interfaces cni0, kube-ipvs0 of another", metalk8s({"leftovers": ["/sys/class/net/cni0", "/sys/class/net/kube-ipvs0"]})),
     ("minion-options", E, "/etc/salt/minion.d/site.conf sets id: template, master: salt.corp",
      host({"minion_options": [["/etc/salt/minion.d/site.conf", "id", "template"], ["/etc/salt/minion.d/site.conf", "master", "salt.corp"]]})),
     ("minion-options", E, "a.conf sets master_finger: ab:cd",
      host({"minion_options": [["/etc/salt/minion.d/a.conf", "master_finger", "ab:cd"]]}, cluster=cluster_with(master_key="12:34"))),
     ("minion-options", E, "z.conf sets id: template; /etc/salt/minion.d/a.conf sets pki_dir: /x",
      metalk8s({"minion_options": [["/etc/salt/minion.d/z.conf", "id", "template"], ["/etc/salt/minion.d/a.conf", "pki_dir", "/x"]]})),
-    ("stale-node", E, "is the machine " + "c" * 32, host(cluster=cluster_with_node(NAME, machine_id="c" * 32, deployed=True))),
-    ("stale-node", E, "this host has no key", host(cluster=cluster_with(keys={NAME: compute_fingerprint(MINION_KEY)}))),
-    ("stale-node", E, "this host's key is", host({"minion_key": "other", "minion_id": NAME}, cluster=cluster_with(keys={NAME: "ab:cd"}))),
+    ("stale-node-name-taken", E, "is the machine " + "c" * 32, host(cluster=cluster_with_node(NAME, machine_id="c" * 32, deployed=True))),
+    ("stale-node-name-taken", E, "this host has no key", host(cluster=cluster_with(keys={NAME: compute_fingerprint(MINION_KEY)}))),
+    ("stale-node-name-taken", E, "this host's key is", host({"minion_key": "other", "minion_id": NAME}, cluster=cluster_with(keys={NAME: "ab:cd"}))),
     ("version", E, "2.0", host(cluster=cluster_with(version="2.1"))),
 ]  # fmt: skip

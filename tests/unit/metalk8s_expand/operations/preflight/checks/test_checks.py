@@ -37,6 +37,7 @@ from tests.unit.metalk8s_expand.operations.preflight.checks.hosts import (
     PLANES,
     ROCKY,
     E,
+    U,
     W,
     checks,
     cluster_with,
@@ -49,45 +50,33 @@ from tests.unit.metalk8s_expand.operations.preflight.checks.hosts import (
     run_checks,
 )
 
-U = checks_context.Severity.UNKNOWN
-
 
 @pytest.mark.parametrize(
-    ("check", "severity", "expected_text", "faulty"),
-    FAULTS,
-    ids=[f"{check}: {expected_text}" for check, _, expected_text, _ in FAULTS],
+    ("code", "severity", "words", "faulty"), FAULTS, ids=[f"{row[0]}: {row[2]}" for row in FAULTS]
 )
-def test_fault_is_found_by_its_own_check_only(
-    check: str, severity: str, expected_text: str, faulty: CheckContext
-) -> None:
+def test_fault_is_found_by_its_own_check_only(code, severity, words, faulty) -> None:
     [finding] = run_checks(faulty)
-    assert (finding.node, finding.check, finding.severity) == (NAME, check, severity)
-    assert finding.code == check or finding.code.startswith(f"{check}-")
-    assert expected_text in finding.found
+    assert (finding.node, finding.code, finding.severity) == (NAME, code, severity)
+    assert code.startswith(finding.check)
+    assert words in finding.found
     assert finding.wanted
     assert finding.hint.text
-    assert (
-        str(finding)
-        == f"node {NAME}: {check}: {finding.found} (expected: {finding.wanted}); {finding.hint.text}"
-    )
+    # Another check that relied on the skipped one may now be unknown.
+    remaining = findings.run_checks([faulty], lambda name: {finding.check})
+    assert {each.severity for each in remaining} <= {U}
 
 
 def test_faults_cover_every_check() -> None:
-    missing = set(CHECK_NAMES) ^ {check for check, *_ in FAULTS}
+    missing = set(CHECK_NAMES) - {run_checks(faulty)[0].check for *_, faulty in FAULTS}
     assert not missing, f"add a host with the fault to FAULTS in hosts.py for {missing}"
 
 
-@pytest.mark.parametrize(("check", "severity", "expected_text", "faulty"), FAULTS[::3])
-def test_check_is_skipped_by_name(
-    check: str, severity: str, expected_text: str, faulty: CheckContext
-) -> None:
-    # Another check that relied on the skipped one may now be unknown.
-    for finding in findings.run_checks([faulty], lambda name: {check}):
-        assert (finding.severity, finding.check != check) == (U, True)
-    assert findings.run_checks([faulty], lambda name: set(CHECK_NAMES) - {check}) != []
-
-
 GOOD: list[Any] = [
+    pytest.param(host({"python": [3, 6, 8]}, cluster=cluster_with(pre_flight="/etc/salt/ssh-preflight.sh")), id="Python will be installed"),
+    pytest.param(host({"swap": True}, cluster=cluster_with(accepts_swap=True)), id="swap that the kubelets accept"),
+    pytest.param(metalk8s({"swap": True}), id="swap that MetalK8s turns off"),
+    pytest.param(host(cluster=cluster_with(endpoints=(*hosts.CLUSTER.endpoints, Endpoint("api", "own", ADDRESS, 6443)))), id="its own API server"),
+    pytest.param(host({"connections|10.200.0.10:2380": "no answer"}, hosts.node(node_roles=(roles.MASTER,))), id="a master that is only a client of etcd"),
     pytest.param(host(), id="a control-plane host"),
     pytest.param(host(node=hosts.node(node_roles=(roles.NODE,)), changes={"fsync": None, "listen": None}), id="a worker"),
     pytest.param(host(node=hosts.node(node_roles=hosts.ALL_ROLES)), id="all roles"),
@@ -95,10 +84,10 @@ GOOD: list[Any] = [
     pytest.param(host({"architecture": "aarch64"}, cluster=cluster_with(architecture="arm64")), id="arm"),
     pytest.param(host(directory_with("/opt", mount="/opt", free_mb=1000)), id="a small /opt that is large enough"),
     pytest.param(host({"interfaces|host0|mac": ""}), id="an interface without a MAC"),
-    pytest.param(host({"name_servers": {}}, hosts.node(node_roles=(roles.NODE,))), id="no name server, and no CoreDNS"),
-    pytest.param(host({"name_servers": {}}, hosts.node(node_roles=(roles.INFRA,))), id="no name server, but dns_upstream"),
+    pytest.param(host({"name_servers": []}, hosts.node(node_roles=(roles.NODE,))), id="no name server, and no CoreDNS"),
+    pytest.param(host({"name_servers": []}, hosts.node(node_roles=(roles.INFRA,))), id="no name server, but dns_upstream"),
     pytest.param(host(hosts.BEHIND_STUB), id="the kubelet bypasses systemd-resolved"),
-    pytest.param(host({"name_servers": {"::1": True}}, cluster=cluster_with(resolv_conf="/etc/pods.conf")), id="Pods have their own resolv.conf"),
+    pytest.param(host({"name_servers": ["::1"]}, cluster=cluster_with(resolv_conf="/etc/pods.conf")), id="Pods have their own resolv.conf"),
     pytest.param(host({"product_uuid": None}, others={"cp-2": other(12, {"product_uuid": None})},
                       cluster=cluster_with(nodes={"bootstrap": ExistingNode("bootstrap", machine_id="b" * 32, product_uuid="B" * 32)})),
                  id="a firmware without a UUID, as those of all hosts"),
@@ -174,10 +163,7 @@ def test_good_host_has_no_finding(good: CheckContext) -> None:
 
 def test_bare_rocky_8_lacks_what_its_operator_must_change() -> None:
     cluster = dataclasses.replace(METALK8S, pre_flight="/etc/salt/ssh-preflight.sh")
-    faulty = host(ROCKY, cluster=cluster)
-    assert checks(faulty) == [("python", W), ("swap", W), ("services", E)]
-    ready = {**ROCKY, "services": {}, "swap": False}
-    assert checks(host(ready, cluster=cluster)) == [("python", W)]
+    assert checks(host(ROCKY, cluster=cluster)) == [("services", E)]
 
 
 RESUMED = {
@@ -231,10 +217,6 @@ FACT_BY_CHECK: dict[str, str] = {
 def test_missing_fact_is_unknown(check: str, fact: str) -> None:
     [finding] = run_checks(host({fact: None}))
     assert (finding.check, finding.severity) == (check, E if check == "leftovers" else U)
-    subject = checks_context.FACT_DESCRIPTIONS.get(fact, fact)
-    assert finding.found == f"could not determine the host's {subject}"
-    assert "_" not in subject
-    assert f"add {check} to preflight:skip" in finding.hint.text
 
 
 UNKNOWN: list[tuple[list[str], CheckContext]] = [
@@ -248,7 +230,7 @@ UNKNOWN: list[tuple[list[str], CheckContext]] = [
     (["subnet", "mtu"], host({"paths": {}})),
     (["subnet", "mtu"], host({"paths|10.200.0.10": None})),
     (["mtu"], host({"paths|10.200.0.10|passes": None})),
-    (["firewall"], host({"filters": None})),
+    (["firewall"], host({"dropping_chains": None})),
     (["packages"], metalk8s({"missing_directories": None})),
     (
         ["repositories"],
@@ -271,8 +253,7 @@ UNKNOWN: list[tuple[list[str], CheckContext]] = [
         ),
     ),
     (["version"], host(cluster=cluster_with(unreadable_versions={"2.0"}))),
-    (["mac"], host({"interfaces|host0|addresses": []})),
-    (["mac", "address"], host({"addresses": None, "interfaces|host0|addresses": []})),
+    (["address"], host({"addresses": None})),
     (["sysctls"], host({"sysctl_files": None})),
     (["sysctls"], host({"sysctls": None})),
     (["disk", "filesystem"], host({"directories": None})),
@@ -280,7 +261,7 @@ UNKNOWN: list[tuple[list[str], CheckContext]] = [
     (["filesystem"], host(directory_with(CONTAINERD, type="xfs", ftype=None))),
     (["kernel-modules"], host({"modules|overlay": None})),
     (["fsync"], host({"fsync": {"path": "/", "problem": "EIO"}})),
-    (["dns"], metalk8s({"name_servers": {}}, roles.INFRA)),
+    (["dns"], metalk8s({"name_servers": []}, roles.INFRA)),
     (
         ["dns"],
         host(
@@ -331,7 +312,7 @@ def test_minion_key_that_only_root_can_read_is_left_to_the_privilege_check() -> 
         ),
         ("filesystem", "fsync", {"fsync|problem": "EROFS", **directory_with(ETCD, read_only=True)}),
         ("privilege", "fsync", {"fsync|problem": "EACCES", "uid": 1000}),
-        ("privilege", "firewall", {"filters|nftables": None, "uid": 1000}),
+        ("privilege", "firewall", {"dropping_chains": None, "uid": 1000}),
         ("privilege", "mtu", {"paths|10.200.0.10|passes": None, "uid": 1000}),
         ("ports", "etcd-inbound", {"listen|2379|problem": "EADDRINUSE", "ports": [2379]}),
         ("dns", "artifacts", {"resolve": {"store.example.com": "the name does not resolve"}}),
@@ -387,15 +368,6 @@ def test_unreachable_new_peer_causes_no_finding_on_other_hosts() -> None:
     )
 
 
-@pytest.mark.parametrize(("address", "name"), [(ADDRESS, "cp-9"), ("10.200.0.12", "cp-2")])
-def test_host_needs_no_connection_to_itself(address: str, name: str) -> None:
-    cluster = cluster_with(
-        endpoints=(*hosts.CLUSTER.endpoints, Endpoint("api", "own", address, 6443))
-    )
-    reached = {"connections|10.200.0.12:6443": ""}
-    assert run_checks(host(reached, cluster=cluster)) == []
-
-
 def test_clones_are_both_reported() -> None:
     first, second = host(), hosts.node("cp-2", address="10.200.0.12")
     twin = other(12, {"machine_id": "a" * 32, "hostname": "cp-2"})
@@ -443,12 +415,6 @@ def test_clocks_are_compared_with_master_and_with_each_other(
     assert [(finding.node, finding.check) for finding in reported] == [
         (name, "clock") for name in wrong
     ]
-
-
-def test_master_clock_that_differs_from_all_hosts_is_recognizable() -> None:
-    assert (
-        "+30.0 s from the master, +0.0 s from the median" in run_checks(*fleet(30.0, 30.0))[0].found
-    )
 
 
 @pytest.mark.parametrize(
@@ -502,15 +468,26 @@ def test_exception_in_check_does_not_stop_other_checks() -> None:
     ]
     assert faults[1].code == "swap-internal-error"
     assert "KeyError" in faults[1].found
-    assert "add swap to preflight:skip" in faults[1].hint.text
 
 
-@pytest.mark.heavy
-@pytest.mark.parametrize("nonsense", ["a text", 5, [1], {"x": {}}, {}])
-@pytest.mark.parametrize("fact", sorted(hosts.FACTS))
-def test_malformed_fact_raises_no_exception(fact: str, nonsense: Any) -> None:
-    """The checks return findings or none, but raise no exception."""
-    assert all(finding.hint.text for finding in run_checks(host({fact: nonsense})))
+@pytest.mark.parametrize(
+    "path", ["interfaces|host0", "interfaces|host0|addresses", "services|kubelet"]
+)
+def test_null_in_the_facts_affects_no_other_host(path: str) -> None:
+    """The schema allows null anywhere."""
+    bad = host({path: None})
+    good = host(other(12), hosts.node("host-12", address="10.200.0.12"), {NAME: bad.facts})
+    assert {finding.node for finding in run_checks(bad, good)} == {NAME}
+
+
+def test_master_is_suspected_if_the_new_hosts_agree_on_the_time() -> None:
+    [finding] = run_checks(host({"time": 1100.0}, others={"cp-2": other(12)}))
+    assert finding.as_dict()["commands"] == ["timedatectl"]
+
+
+def test_volumes_are_unmounted_before_the_directories_of_pods_are_moved() -> None:
+    [finding] = run_checks(host({"leftovers": ["/var/lib/kubelet/pods"]}))
+    assert "unmount" in finding.hint.text
 
 
 def test_host_without_facts_fails_only_for_its_unknown_owner() -> None:
@@ -561,20 +538,6 @@ def test_finding_as_dict_has_plain_strings() -> None:
     data = finding.as_dict()
     [command] = data.pop("commands")
     assert {type(value) for value in (command, *data.values())} == {str}
-
-
-@pytest.mark.parametrize(
-    ("code", "faulty"),
-    [
-        ("swap-on", host({"swap": True})),
-        ("swap-at-boot", host({"swap_at_boot": True})),
-        ("machine-id-missing", host({"machine_id": ""})),
-        ("machine-id-duplicate", host({"machine_id": "b" * 32})),
-    ],
-)
-def test_code_tells_causes_of_one_check_apart(code: str, faulty: CheckContext) -> None:
-    [finding] = run_checks(faulty)
-    assert finding.code == code
 
 
 def test_second_check_of_same_name_is_refused() -> None:
@@ -664,9 +627,3 @@ def test_facts_of_all_hosts_are_read_once_for_all() -> None:
     ]
     findings.run_checks(contexts)
     assert len(read) <= len(names)
-
-
-def test_arp_duplicate_says_how_to_skip_the_check() -> None:
-    (finding,) = hosts.run_checks(host({"address_conflicts": {ADDRESS: ["52:54:00:00:00:99"]}}))
-
-    assert f"add {finding.check} to preflight:skip" in repr(finding)

@@ -49,7 +49,7 @@ def test_remains_of_the_node_that_is_wiped_first_are_accepted(wiped_node, passes
     [
         ("packages", {"packages": ["docker"]}),
         ("repositories", {}),
-        ("dns", {"name_servers": {"127.0.0.1": True}}),
+        ("dns", {"name_servers": ["127.0.0.1"]}),
     ],
 )
 def test_fault_that_survives_a_wipe_is_an_error_before_it(check, fault):

@@ -1,139 +1,163 @@
-"""The check ``firewall`` on the output of the real nft and iptables."""
+"""The check ``firewall``, and the connections from the Salt master to a new host."""
 
 from __future__ import annotations
 
+import errno
 import json
-from typing import Any
+import socket
+from dataclasses import replace
 
+import mock
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from metalk8s_expand.cluster.nodes import roles
-from metalk8s_expand.operations.preflight import findings
-from metalk8s_expand.operations.preflight.checks import context as checks_context
-from metalk8s_expand.operations.preflight.checks.context import CheckContext
+from metalk8s_expand.cluster.nodes.presence import ConflictingNode
+from metalk8s_expand.operations.preflight import findings, peer_ports
+from metalk8s_expand.operations.preflight.checks.context import ExistingNode
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.remote import host_facts
+from tests.ports import free_port
+from tests.timing import GENEROUS_S, does_not_hang
 from tests.unit.metalk8s_expand.operations.preflight.checks import hosts
-from tests.unit.metalk8s_expand.operations.preflight.checks.firewalls import (
-    BLOCKED,
-    CASES,
-    OPEN,
-    UNKNOWN,
+from tests.unit.metalk8s_expand.operations.preflight.checks.hosts import FORWARD_POLICY, E, U
+
+LOCAL = "127.0.0.1"
+BOOTSTRAP = ExistingNode(
+    "bootstrap",
+    (LOCAL,),
+    state=ConflictingNode("bootstrap", bootstrap=True),
+    workload_address=LOCAL,
 )
-from tests.unit.metalk8s_expand.operations.preflight.checks.hosts import (
-    FILTERS,
-    checks,
-    host,
-    metalk8s,
+ADDRESS = "127.0.0.77"
+SOME_NODE = {"leftovers": ["/etc/kubernetes/kubelet.conf"]}
+
+
+@pytest.mark.parametrize(
+    ("chain", "standalone", "metalk8s"),
+    [
+        ({}, E, None),
+        ({"has_exceptions": True}, U, None),
+        ({"by_policy": False}, E, E),
+        ({"by_policy": False, "has_exceptions": True}, U, U),
+        ({"legacy": True}, E, U),
+        ({"name": "inet site forward"}, E, E),
+    ],
 )
-from tests.unit.metalk8s_expand.operations.preflight.checks.test_checks import v6
+def test_calico_overrides_only_the_policy_of_its_own_chain(chain, standalone, metalk8s):
+    facts = {"dropping_chains": [{**FORWARD_POLICY, **chain}]}
 
-FIREWALLD = {"services": {"firewalld": {"active": True, "enabled": True}}}
+    for host, severity in ((hosts.host(facts), standalone), (hosts.metalk8s(facts), metalk8s)):
+        assert hosts.checks(host) == ([("firewall", severity)] if severity else [])
 
 
-def run_check(context: CheckContext) -> str:
-    results = checks(context)
-    assert [name for name, _ in results] in ([], ["firewall"])
-    assert not any(
-        "the check itself failed" in finding.found for finding in hosts.run_checks(context)
+def test_firewall_service_is_reported_once_unless_its_check_is_skipped():
+    host = hosts.host({"services|firewalld": {"active": True, "enabled": True}})
+    host = replace(host, server_ports={10250: "no route to host"})
+
+    assert hosts.checks(host) == [("services", E)]
+    [finding] = findings.run_checks([host], lambda name: {"services"})
+    assert (finding.check, finding.severity) == ("firewall", E)
+
+
+@pytest.fixture
+def ports():
+    """Stand-ins for the ports of the kubelet, the API server and BGP."""
+    numbers = {name: free_port() for name in ("KUBELET_PORT", "API_PORT", "BGP_PORT")}
+    with mock.patch.multiple(peer_ports, LISTEN_TIMEOUT_S=GENEROUS_S, **numbers):
+        yield list(numbers.values())
+
+
+def make_host(changes=None, roles=("master",), cluster=hosts.CLUSTER, **nodes):
+    cluster = replace(
+        cluster, nodes={"bootstrap": BOOTSTRAP, **nodes}, workload_plane=("127.0.0.64/26",)
     )
-    return results[0][1] if results else OPEN
+    facts = {"interfaces": {"host0": hosts.interface(ADDRESS)}, **(changes or {})}
+    return hosts.host(facts, hosts.node(node_roles=roles, address=ADDRESS), cluster=cluster)
 
 
-@pytest.mark.parametrize("name", CASES)
-def test_rules_have_expected_result(name: str) -> None:
-    changes = {"filters": FILTERS[name]}
-    context = v6(**changes) if name.startswith("IPv6") else host(changes)
-    assert run_check(context) == CASES[name][0]
+def run_script(request):
+    return host_facts.gather_facts(json.loads(json.dumps(request)))
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize(("roles", "count"), [(("master",), 2), (("node",), 1)])
+def test_host_listens_until_the_master_has_connected(ports, roles, count):
+    gather = mock.Mock(side_effect=run_script)
+
+    with does_not_hang():
+        host = peer_ports.connect_from_master(make_host({}, roles, hosts.METALK8S), (), gather)
+
+    assert (host.server_ports, host.bgp.inbound) == (dict.fromkeys(ports[:count], ""), "")
+    assert gather.call_count == 1
 
 
 @pytest.mark.parametrize(
-    ("name", "expected"),
+    ("listener", "expected"),
     [
-        ("iptables-nft: forward, other interface", OPEN),
-        ("iptables-nft: forward, final reject", BLOCKED),
-        ("iptables-legacy: forward policy", UNKNOWN),
-        ("nft: forward, other interface", BLOCKED),
-        ("nft: forward, interface set", BLOCKED),
-        ("iptables-nft: input policy", BLOCKED),
+        ({"problem": "", "heard": []}, "connection refused"),
+        ({"problem": "EACCES", "heard": []}, None),
     ],
 )
-def test_calico_overrides_only_the_policy_of_its_own_chain(name: str, expected: str) -> None:
-    assert run_check(metalk8s({"filters": FILTERS[name]})) == expected
+def test_refusal_only_counts_if_the_host_has_listened(ports, listener, expected):
+    facts = {"listen": {str(ports[0]): listener}}
+
+    host = peer_ports.connect_from_master(make_host(roles=("node",)), (), lambda request: facts)
+
+    assert host.server_ports == {ports[0]: expected}
 
 
-@pytest.mark.parametrize(("pods", "expected"), [("10.233.0.0/16", OPEN), ("10.9.0.0/16", BLOCKED)])
-def test_rules_of_a_running_flannel_count(pods: str, expected: str) -> None:
-    lines = [
-        "*filter",
-        ":FORWARD DROP [0:0]",
-        ":FLANNEL-FWD - [0:0]",
-        "-A FORWARD -j FLANNEL-FWD",
-        f"-A FLANNEL-FWD -s {pods} -j ACCEPT",
-        f"-A FLANNEL-FWD -d {pods} -j ACCEPT",
-        "COMMIT",
+def test_failed_login_makes_the_ports_unknown(ports):
+    gather = mock.Mock(side_effect=UnreachableError("SSH failed"))
+
+    host = peer_ports.connect_from_master(make_host(), (), gather)
+
+    assert findings.run_check(host, "firewall").severity == U
+
+
+@pytest.mark.parametrize(
+    "facts",
+    [
+        SOME_NODE,
+        {"minion_id": hosts.NAME},
+        {"services|kubelet": {"active": True}},
+        {"leftovers": None},
+    ],
+)
+def test_nothing_listens_on_a_host_that_may_be_a_node(ports, facts):
+    gather = mock.Mock()
+
+    host = peer_ports.connect_from_master(make_host(facts), (), gather)
+
+    assert host.server_ports == dict.fromkeys(ports[:2], "")
+    gather.assert_not_called()
+
+
+def test_lost_packets_to_a_node_are_an_error(ports):
+    def time_out(endpoints, timeout_s):
+        return dict.fromkeys(endpoints, errno.ETIMEDOUT)
+
+    with mock.patch.object(peer_ports.tcp, "try_connections", time_out):
+        host = peer_ports.connect_from_master(make_host(SOME_NODE), (), mock.Mock())
+
+    assert findings.run_check(host, "firewall").severity == E
+
+
+def test_port_that_is_in_use_is_left_to_its_server(ports):
+    with socket.create_server((ADDRESS, ports[0])):
+        host = make_host({"ports": ports[:1]}, ("node",))
+        assert peer_ports.connect_from_master(host, (), mock.Mock()).server_ports == {ports[0]: ""}
+
+
+def test_skipped_checks_and_a_running_bgp_daemon_get_no_connection(ports):
+    owner = ExistingNode("other", calico_addresses=(ADDRESS,))
+    clone = {"address_conflicts": {ADDRESS: ["52:54:00:00:00:99"]}}
+    cases = [
+        (make_host(cluster=hosts.METALK8S), {"firewall", "bgp"}),
+        (make_host(clone, cluster=hosts.METALK8S), {"firewall"}),
+        (make_host({"ports": ports[2:]}, cluster=hosts.METALK8S), {"firewall"}),
+        (make_host(cluster=hosts.METALK8S, other=owner), {"firewall"}),
     ]
-    assert run_check(host({"filters|iptables": "\n".join(lines)})) == expected
 
-
-def test_worker_needs_no_api_server_port() -> None:
-    worker = hosts.node(node_roles=(roles.NODE,))
-    assert run_check(host({"filters": FILTERS["iptables-nft: input, one port"]}, worker)) == OPEN
-
-
-@pytest.mark.parametrize("program", ["nftables", "iptables_legacy"])
-@pytest.mark.parametrize("output", [None, "garbage", '{"nftables": [', "*filter\n"])
-def test_unreadable_rules_are_unknown(program: str, output: str | None) -> None:
-    assert run_check(host({f"filters|{program}": output})) == UNKNOWN
-
-
-@pytest.mark.parametrize(
-    ("name", "missing", "expected"),
-    [
-        ("iptables-nft: input, ports", "iptables", UNKNOWN),
-        ("iptables-nft: forward, final reject", "iptables", BLOCKED),
-        ("iptables-nft: input policy", "nftables", BLOCKED),
-        ("iptables-nft: input, ports", "nftables", UNKNOWN),
-    ],
-)
-def test_one_program_alone_proves_only_a_block(name: str, missing: str, expected: str) -> None:
-    assert run_check(host({"filters": {**FILTERS[name], missing: None}})) == expected
-
-
-def test_firewall_service_is_reported_once_unless_its_check_is_skipped() -> None:
-    context = host({**FIREWALLD, "filters": FILTERS["nft: input, reject"]})
-    assert checks(context) == [("services", checks_context.Severity.ERROR)]
-    [finding] = findings.run_checks([context], lambda name: {"services"})
-    assert (finding.check, finding.severity) == ("firewall", checks_context.Severity.ERROR)
-
-
-@pytest.mark.parametrize(
-    ("name", "command"),
-    [
-        ("iptables-nft: forward policy", "nft list table ip filter"),
-        ("iptables-legacy: forward policy", "iptables-legacy --table filter --list-rules"),
-    ],
-)
-def test_remedy_lists_the_rules_of_the_right_backend(name: str, command: str) -> None:
-    [finding] = hosts.run_checks(host({"filters": FILTERS[name]}))
-    assert finding.hint.text.endswith(command)
-
-
-KEYS = st.sampled_from(
-    ["match", "left", "right", "op", "vmap", "key", "data", "set", "xt", "jump", "target", "&"]
-)
-EXPRESSIONS = st.recursive(
-    st.none() | st.integers() | KEYS,
-    lambda inner: st.lists(inner, max_size=2) | st.dictionaries(KEYS, inner, max_size=3),
-)
-
-
-@given(st.lists(EXPRESSIONS, max_size=3))
-def test_unfamiliar_rule_never_opens_a_closed_chain(statements: list[Any]) -> None:
-    directory_with = {"family": "inet", "table": "t"}
-    objects = [
-        {"table": {"family": "inet", "name": "t"}},
-        {"chain": {**directory_with, "name": "c", "hook": "forward", "policy": "drop"}},
-        {"rule": {**directory_with, "chain": "c", "expr": statements}},
-    ]
-    assert run_check(host({"filters|nftables": json.dumps({"nftables": objects})})) != OPEN
+    with mock.patch.object(peer_ports.tcp, "try_connections") as connect:
+        for host, skipped in cases:
+            assert peer_ports.connect_from_master(host, skipped, connect) == host
+    connect.assert_not_called()

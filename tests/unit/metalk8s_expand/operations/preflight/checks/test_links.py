@@ -5,12 +5,10 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
-import mock
 import pytest
 
 from metalk8s_expand.cluster.config.preflight import Thresholds
 from metalk8s_expand.cluster.nodes.presence import ConflictingNode
-from metalk8s_expand.operations.preflight import peer_ports
 from metalk8s_expand.operations.preflight.checks.context import (
     BgpConnections,
     CheckContext,
@@ -47,7 +45,6 @@ def make_host(changes: dict[str, Any], cluster: ClusterFacts = SEPARATE) -> Chec
         ({"interfaces|eth1|up": False}, Severity.ERROR),
         ({"interfaces|eth1|carrier": False}, Severity.ERROR),
         ({"interfaces|host0|carrier": False}, Severity.ERROR),
-        ({"interfaces|eth1|carrier": None}, Severity.UNKNOWN),
         ({"interfaces|eth1|mtu": 1460}, None),
         # Packets of Pods fit, but not with the header of a tunnel.
         ({"interfaces|eth1|mtu": 1440}, Severity.WARNING),
@@ -98,7 +95,7 @@ def test_small_mtu_is_only_a_warning_with_flannel() -> None:
     ]
 
 
-def test_only_ready_nodes_in_the_workload_plane_are_probed() -> None:
+def test_only_ready_nodes_in_the_workload_plane_are_pinged() -> None:
     nodes = [
         ExistingNode(
             "down", workload_address="10.150.0.1", state=ConflictingNode("down", ready=False)
@@ -154,14 +151,3 @@ def test_bgp_port_is_needed_in_both_directions(inbound, outbound, severity):
     findings = checks(dataclasses.replace(make_host({}), bgp=bgp))
 
     assert findings == ([("bgp", severity)] if severity else [])
-
-
-def test_running_bgp_daemon_gets_no_second_connection():
-    owner = ExistingNode("other", calico_addresses=("10.150.0.5",))
-    taken = dataclasses.replace(SEPARATE, nodes={"other": owner})
-    clone = make_host({"address_conflicts": {"10.150.0.5": ["52:54:00:00:00:99"]}})
-
-    for host in (clone, make_host({"ports": [179]}), make_host({}, taken)):
-        with mock.patch.object(peer_ports, "try_connections") as connect:
-            assert peer_ports.probe_bgp_port(host, connect) is None
-        connect.assert_not_called()

@@ -52,7 +52,7 @@ def test_packages_of_an_earlier_release_are_no_conflict(gap):
 def test_own_packages_pass_without_the_saltenvs_list():
     cluster = replace(hosts.METALK8S, profiles={"2.0": PROFILE})
     findings = run_checks(cluster, {"packages": ["containerd.io", "kubelet"]})
-    assert [finding.code for finding in findings] == ["os-unverified"]
+    assert [finding.code for finding in findings] == ["os"]
 
 
 @both_deployments

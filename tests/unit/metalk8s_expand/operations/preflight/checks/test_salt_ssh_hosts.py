@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from tests.unit.metalk8s_expand.operations.preflight.checks import hosts
-from tests.unit.metalk8s_expand.operations.preflight.checks.hosts import E, W, directory_with
+from tests.unit.metalk8s_expand.operations.preflight.checks.hosts import E, U, W, directory_with
 
 OLD_MASTER = {"master_python": (3, 6), "compiled_files": ["_psutil.cpython-36m-x86_64.so"]}
 NEW_MASTER = {"master_python": (3, 11), "compiled_files": ["_psutil.abi3.so"]}
@@ -22,12 +22,12 @@ ONLY_PYTHON = {"sudo_commands": ["/usr/bin/python3"]}
         (ROCKY_10, {}, [("os", E)]),
         ({"system": {"id": "debian", "version": "9"}}, {}, [("os", E)]),
         ({**ROCKY_10, "minion_id": hosts.NAME}, {}, [("os", W)]),
-        (ROCKY_10, UNREADABLE, [("os-unverified", W)]),
+        (ROCKY_10, UNREADABLE, [("os", U)]),
         ({"python": [3, 6, 8]}, OLD_MASTER, []),
         ({"python": [3, 9, 2]}, OLD_MASTER, [("python-incompatible", E)]),
         ({"python": [3, 9, 2], "minion_id": hosts.NAME}, OLD_MASTER, []),
         ({"python": [3, 9, 2]}, NEW_MASTER, []),
-        ({}, {**OLD_MASTER, "compiled_files": None}, [("python-unverified", W)]),
+        ({}, {**OLD_MASTER, "compiled_files": None}, [("python", U)]),
         (NOEXEC, NEW_MASTER, []),
         (directory_with("/opt", noexec=True), NEW_MASTER, [("filesystem-noexec", E)]),
         (ONLY_PYTHON, {}, [("privilege-sudo-restricted", E)]),

@@ -10,10 +10,8 @@ import pytest
 
 from metalk8s_expand.cluster.config.preflight import Thresholds
 from metalk8s_expand.cluster.nodes import roles
-from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.host_profile import HostRequirements, RequiredPort
 from metalk8s_expand.deployments.metalk8s.host_profile import PROFILE, parse_host_requirements
-from metalk8s_expand.operations.preflight.checks import software
 from metalk8s_expand.operations.preflight.checks.context import ClusterFacts
 from metalk8s_expand.operations.preflight.facts_request import build_request
 from metalk8s_expand.platform.remote import host_facts
@@ -70,26 +68,6 @@ def test_ports_of_a_node_are_those_of_its_roles_and_of_every_node() -> None:
     assert not port.permits("nginx")
     assert not port.permits("")
     assert lists.repository_port == 8080
-
-
-def test_probe_looks_for_what_the_saltenv_lists() -> None:
-    lists = parse_host_requirements(
-        {
-            "conflicting_services": ["iptables"],
-            "repo": {"conflicting_packages": ["docker"]},
-            "networks": {"listening_process_per_role": {"node": {"127.0.0.1:9099": {}}}},
-        }
-    )
-    cluster = ClusterFacts(profiles={"1": replace(PROFILE, requirements=lists)})
-    standalone = build_request(NodeSpec("w", "2", (roles.NODE,), ()), cluster, Thresholds())
-    metalk8s = build_request(NodeSpec("w", "1", (roles.NODE,), ()), cluster, Thresholds())
-    assert (metalk8s["packages"], metalk8s["ports"]) == (("docker",), (9099,))
-    assert metalk8s["services"] == ("iptables", *software.SERVICES, "salt-minion")
-    assert (standalone["packages"], standalone["services"], standalone["ports"]) == (
-        software.PACKAGES,
-        (*software.SERVICES, "salt-minion"),
-        (),
-    )
 
 
 OVERRIDDEN, REJECTED = ["sysctls-overridden"], ["sysctls-file-rejected"]
