@@ -39,7 +39,10 @@ from metalk8s_expand.operations.preflight.findings import (
     PreflightResult,
     run_checks,
 )
-from metalk8s_expand.operations.preflight.peer_ports import probe_bgp_port, probe_peer_ports
+from metalk8s_expand.operations.preflight.peer_ports import (
+    connect_from_master,
+    connect_from_members,
+)
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.formatting import format_count, format_names
 from metalk8s_expand.platform.errors import UnreachableError
@@ -133,8 +136,7 @@ def gather_facts_and_check_hosts(
         node = nodes_by_name[target.name]
         host = CheckContext(node, facts, {}, clock.now(), cluster, thresholds=thresholds)
         skipped = settings.get_skipped_checks(node.name)
-        if CheckName.BGP not in skipped:
-            host = replace(host, bgp=probe_bgp_port(host, gather))
+        host = connect_from_master(host, skipped, gather)
         if CheckName.PACKAGES not in skipped:
             host = replace(host, copy=trials.try_copy(client, target, host, settings.ssh_timeout))
         if CheckName.REPOSITORIES not in skipped:
@@ -142,7 +144,7 @@ def gather_facts_and_check_hosts(
         return host
 
     window = settings.ssh_timeout + thresholds.etcd_window_s
-    wait_for_peers = probe_peer_ports(
+    wait_for_peers = connect_from_members(
         minions, list(cluster.etcd_peers), list(new_members.values()), window, clock
     )
     # New members listen only briefly, and must all do so while the others are connecting. So their
