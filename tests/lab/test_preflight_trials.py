@@ -128,7 +128,7 @@ def test_disk_is_judged_by_the_eviction_threshold():
     on(NODE, "umount", "/var/lib/kubelet")
     on("bootstrap", "tee", PILLAR, stdin=declaration)
     assert [(each["code"], each["severity"]) for each in full] == [("disk-pressure", "error")]
-    assert "free 4 MB in /var/lib/kubelet" in full[0]["remedy"]
+    assert full[0]["wanted"].startswith("10 MB and ")
     assert freed == []
 
 

@@ -162,8 +162,9 @@ def check_packages(host: CheckContext) -> Failures:
         if re.search(r"scp: (command )?not found", found):
             hint = suggest_as_root("dnf install openssh-clients")
             yield CheckFailure(found, wanted, hint, code="packages-no-scp")
-        advice = "give sshd a working sftp subsystem, and let the SSH user write to /var/tmp"
-        yield CheckFailure(found, wanted, advice, code="packages-copy-failed")
+        advice = "let the SSH user write to /var/tmp over SFTP; to see sshd's subsystem"
+        hint = suggest_as_root("sshd -T | grep -i ^subsystem", advice)
+        yield CheckFailure(found, wanted, hint, code="packages-copy-failed")
 
 
 def _find_conflicting_packages(host: CheckContext) -> Failures:
@@ -283,13 +284,15 @@ def check_repositories(host: CheckContext) -> Failures:
         hint = "move repo_gpgcheck=1 from /etc/dnf/dnf.conf to each section in /etc/yum.repos.d"
     elif is_missing and outcome == "no-repositories":
         code = "repositories-none-enabled"
-        hint = "enable the host's OS repositories, which on RHEL takes a registration or a mirror"
+        advice = "enable the OS repositories, on RHEL by a registration or a mirror; to list them"
+        hint = suggest_as_root("dnf repolist --all", advice)
     else:
         code = "repositories-dnf-failed"
         general = Hint("fix what dnf reports on the host, and then run: ", host.node.command())
         hint = dnf_messages.find_hint(output, "the host") or general
         if outcome == "locked":
-            hint = "delete the lock that hides this package from /etc/dnf/plugins/versionlock.list"
+            advice = "delete the version lock that hides this package; to find it"
+            hint = suggest_as_root("cat /etc/dnf/plugins/versionlock.list", advice)
         # The deployment has its own ways to replace the packages of another release.
         if host.preparation and host.preparation.version != host.node.version:
             is_fatal = False
