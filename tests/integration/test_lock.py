@@ -196,7 +196,7 @@ def test_lock_of_live_holder_is_not_taken_over(worker: Worker, kube: Kube) -> No
     wait_s = 2 * DURATION_S
     with pytest.raises(
         LockedError,
-        match=rf"after {wait_s} s of waiting: a worker \(run run-1 of .*_{worker.process.pid}_",
+        match=rf"after {wait_s} s of waiting: a worker \(run run-1 of .*\), since ",
     ):
         take(kube, wait_s, RenewingClock())
     worker.tell("change")

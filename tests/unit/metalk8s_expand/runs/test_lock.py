@@ -45,7 +45,7 @@ def test_second_candidate_is_rejected_with_holder(leases: FakeLeases, clock: Fak
         hold(leases, clock, "b")
     assert (error.value.retcode, error.value.retry) == (9, True)
     assert str(error.value).startswith(
-        "another run holds the lock: expand (run run-of-a of root on host-of-a, a), since "
+        "another run holds the lock: expand (run run-of-a of root on host-of-a), since "
     )
     assert "wait_s" in str(error.value.hint)
     assert str(error.value.log) == "/var/log/salt/master on host-of-a"

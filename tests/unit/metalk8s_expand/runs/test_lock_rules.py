@@ -115,10 +115,11 @@ def test_written_lease_does_not_change_read_object() -> None:
 def test_holder_title_names_run_user_and_host() -> None:
     held = Lease.from_stored(rules.build_acquired(lease(), CLAIM, STAMP, NOW, 60))
     assert held.description == (
-        f"expand nodes=cp-1 (run 20261122194700 of root on bootstrap, bootstrap_42_ab), since {STAMP}, last renewed {STAMP}"
+        "expand nodes=cp-1 (run 20261122194700 of root on bootstrap), since 2026-11-22T19:47:00Z"
     )
     assert held.host == "bootstrap"
-    assert lease().description == "? (run ? of ? on ?, other), since t1, last renewed t2"
+    # A Lease that was made by hand has only the identity of its holder.
+    assert lease().description == "other, since t1"
 
 
 def test_lease_expires_after_duration_without_renewal() -> None:

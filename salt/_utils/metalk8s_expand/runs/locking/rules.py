@@ -11,6 +11,7 @@ of the lease duration before any candidate could take over.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -135,14 +136,12 @@ class Lease:
 
     @property
     def description(self) -> str:
-        command = self.command or "?"
-        run = self.run or "?"
-        user = self.user or "?"
-        host = "?" if self.host == UNKNOWN_HOST else self.host
-        return (
-            f"{command} (run {run} of {user} on {host}, {self.holder}),"
-            f" since {self.acquired}, last renewed {self.renewed}"
-        )
+        # A Lease that was made by hand has only the identity of its holder.
+        holder = self.holder
+        if self.command:
+            holder = f"{self.command} (run {self.run or '?'} of {self.user or '?'} on {self.host})"
+        since = re.sub(r"\.\d+", "", self.acquired) or "an unknown time"
+        return f"{holder}, since {since}"
 
 
 def parse_lease(stored: RawLease | None) -> Lease | None:
