@@ -77,7 +77,7 @@ def test_active_nodes_and_finished_nodes(stderr: Terminal) -> None:
     run.after(10)
     assert read_last_frame(stderr) == [
         "w-1  deploy  00:10  job 42",
-        "w-2  deploy  00:10  starting the orchestration",
+        "w-2  deploy  00:10  deploying the node",
         "[00:10] 0/2 finished, 2 in progress",
     ]
     run.journal.node_finished("w-1", "")
@@ -105,7 +105,7 @@ def test_host_checks_are_shown_before_journal_has_nodes(stderr: Terminal) -> Non
     assert read_last_frame(stderr)[0] == "w-1  check_ssh  00:01  asking 192.0.2.1"
     run.progress.step("w-1", "check_ssh", StepState.DONE)
     run.after(1)
-    assert read_last_frame(stderr) == ["[00:02] no node has started"]
+    assert read_last_frame(stderr) == ["[00:02] 0 nodes finished"]
 
 
 def test_line_of_cluster_stays(stderr: Terminal) -> None:
@@ -142,7 +142,7 @@ def test_follower_forgets_the_detail_of_the_previous_step(stderr: Terminal) -> N
     for line in run.lines:
         follower.progress.follow_line(line)
     follower.after(1)
-    assert read_last_frame(stderr)[0] == "w-1  verify  00:01  checking the node's health"
+    assert read_last_frame(stderr)[0] == "w-1  verify  00:01"
 
 
 @pytest.mark.parametrize("end", ["close", "error"])
@@ -197,7 +197,7 @@ def test_narrow_terminal_has_lines(stderr: Terminal) -> None:
         size: Any = os.terminal_size((30, 24))
 
     with mock.patch.object(live_display, "RedrawnLines", Narrow):
-        assert live_display.open_display(stderr) is None
+        assert live_display.open_display(stderr, lambda: None) is None
 
 
 def test_clock_calls_display_while_it_sleeps() -> None:

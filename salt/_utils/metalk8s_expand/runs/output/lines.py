@@ -37,12 +37,6 @@ class LogLine:
     update: NodeUpdate | None = None
 
 
-def format_line(elapsed_s: float, node: str, step: str, message: str, name_width: int) -> str:
-    """Format a progress line, such as ``[01:05] cp-1     etcd: added as a learner``."""
-    label = "" if step in ("", CLUSTER) else f"{step}: "
-    return f"[{format_timer(elapsed_s)}] {node or CLUSTER:<{name_width}}  {label}{message}"
-
-
 def format_timer(seconds: float) -> str:
     """Format a duration as minutes and seconds, such as ``01:05``."""
     minutes, whole_seconds = divmod(max(0, round(seconds)), 60)
