@@ -11,7 +11,7 @@ from tests.lab.hosts import ENVIRONMENT, PILLAR, lab, on, run_successfully
 DOCS = Path(__file__).resolve().parent
 SCREENSHOT = DOCS / "report.png"
 SCREENSHOT_WIDTH = 1100
-# Enough to include the timeline of four nodes.
+# Enough to include the diagrams of four nodes.
 SCREENSHOT_HEIGHT = 1640
 LAB_NAME = "metalk8s-screenshot"
 LAB_START_TIMEOUT_S = 3600

@@ -118,16 +118,15 @@ def test_markup_in_host_names_is_not_executed(tab: Tab, pages: dict[str, Path]) 
     assert "<script>document.title = 1</script>" in tab.evaluate("document.body.innerText")
 
 
-def test_keyboard_reaches_every_section(tab: Tab, pages: dict[str, Path]) -> None:
+def test_keyboard_reaches_the_folded_table(tab: Tab, pages: dict[str, Path]) -> None:
     tab.show(pages["failed"], DESKTOP)
-    order = []
-    for _ in range(12):
+    focused = []
+    for _ in range(2):
         for kind in ("rawKeyDown", "keyUp"):
             tab.call("Input.dispatchKeyEvent", type=kind, key="Tab", code="Tab",
                      windowsVirtualKeyCode=9)  # fmt: skip
-        order.append(tab.evaluate("document.activeElement.innerText.split('\\n')[0]"))
-    assert order[:6] == ["Skip to the result", "Failures", "Nodes", "Notes", "Cluster", "Timeline"]
-    assert "Show as a table" in order
+        focused.append(tab.evaluate("document.activeElement.tagName"))
+    assert focused == ["DIV", "SUMMARY"]
 
 
 @pytest.mark.parametrize("name", ["failed", "fleet"])

@@ -125,11 +125,6 @@ def member(name: str, **changes: Any) -> dict[str, Any]:
     return {**defaults, **changes}
 
 
-def change(path: str, wanted: str, *nodes: str) -> dict[str, Any]:
-    """Return a difference that several nodes have."""
-    return {"path": path, "found": None, "wanted": wanted, "nodes": list(nodes)}
-
-
 BOOTSTRAP = seen("bootstrap", ("bootstrap", "master", "etcd", "infra"), ("bootstrap", "infra"))
 
 
@@ -144,19 +139,12 @@ def expansion() -> Report:
         reported("worker-1", node_steps("worker-1", 1.3)),
     ]
     after = [seen("cp-1", CP), seen("cp-2", CP), seen("infra-1", INFRA), seen("worker-1", WORKER)]
-    annotation = "metadata.annotations[metalk8s.scality.com/ssh-host]"
     return {
         "id": "20261129090824", "ok": True, "retcode": 0, "started": STARTED,
         "elapsed": end_of(second) + 3.1, "nodes": nodes, "unchanged": False,
         "notes": ["worker_threads is 5: set worker_threads to 13 or more", "old-1: nothing to change"],
         "command": "salt-run metalk8s_expand.expand", "unchanged_nodes": ["old-1"],
         "snapshot": {"path": "/snapshots/etcd-1.db", "bytes": 41943040, "member": "bootstrap", "copied_to": None},
-        "changes": [
-            change(f"metadata.labels[{PREFIX}master]", "", "cp-1", "cp-2"),
-            change(f"spec.taints[{PREFIX}master:NoSchedule]", "", "cp-1", "cp-2"),
-            change(f"metadata.labels[{PREFIX}node]", "", "worker-1"),
-            *(change(annotation, f"10.200.0.{number}", node["name"]) for number, node in enumerate(nodes, 11)),
-        ],
         "cluster": {
             "before": {"nodes": [BOOTSTRAP], "etcd": [member("bootstrap", leads=True)]},
             "after": {
@@ -244,17 +232,12 @@ def removal() -> Report:
         at += seconds + 0.05
     before = expansion()["cluster"]["after"]
     staying = [node for node in before["nodes"] if node["name"] != "cp-2"]
-    tolerances = {"before": {"voters": 3, "failures": 1}, "after": {"voters": 2, "failures": 0}}
     return {
         "id": "20261130010000", "ok": True, "retcode": 0, "started": STARTED, "elapsed": at + 1,
         "nodes": [reported("cp-2", steps, planned_steps=list(names))], "notes": ["the pillar still declares cp-2"],
         "command": "salt-run metalk8s_expand.remove_node cp-2", "removed": "cp-2",
         "unchanged": False, "snapshot": None,
-        "plan": {
-            "node": "cp-2", "roles": list(CP), "given_up": False, "refused": [],
-            "steps": [{"name": name, "reason": f"the reason of {name}"} for name in names],
-            "guard": {"agrees": True, "problems": [], "etcd": tolerances},
-        },
+        "plan": {"node": "cp-2"},
         "cluster": {"before": before, "after": {"nodes": staying, "etcd": before["etcd"][:2]}},
     }  # fmt: skip
 
@@ -262,7 +245,7 @@ def removal() -> Report:
 def fleet(count: int = 1000, every: int = 3) -> Report:
     """Return the report of an expansion by many workers, of which each ``every``-th one failed."""
     report, rng = expansion(), random.Random(4)
-    after, changes = report["cluster"]["after"]["nodes"], report["changes"]
+    after = report["cluster"]["after"]["nodes"]
     free = [1.3] * 50
     for number in range(1, count + 1):
         name, job = f"worker-{number:04d}", f"20261129090847{number:06d}"
@@ -276,6 +259,5 @@ def fleet(count: int = 1000, every: int = 3) -> Report:
         error = failure(name, problem, job, "prepare_node") if bad else None
         report["nodes"].append(reported(name, steps, ok=not bad, error=error))
         after.append(seen(name, WORKER, state="not ready" if bad else "ready", cordoned=bad))
-        changes.append(change("metadata.annotations[metalk8s.scality.com/ssh-host]", address, name))
     report.update(id="20261201000000", ok=False, retcode=8, elapsed=max(free) + 12)
     return report

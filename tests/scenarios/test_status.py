@@ -268,6 +268,7 @@ class TestRuns:
         assert row == {
             **{key: report[key] for key in ("id", "ok", "retcode", "elapsed")},
             "command": f"{PREFIX}expand w-1",
+            "interrupted": False,
             "nodes": 1,
             "failed": 0,
         }

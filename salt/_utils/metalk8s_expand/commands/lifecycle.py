@@ -34,13 +34,7 @@ from metalk8s_expand.runs.context import RunContext, describe_failure
 from metalk8s_expand.runs.options import RunOptions
 from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH
 from metalk8s_expand.runs.reports.render import render_report
-from metalk8s_expand.runs.reports.report import (
-    ClusterChangeData,
-    OperationResult,
-    PhaseLog,
-    PhaseName,
-    describe_quorum,
-)
+from metalk8s_expand.runs.reports.report import OperationResult, PhaseLog, PhaseName
 from metalk8s_expand.runs.reports.storage import (
     Attempt,
     is_saved,
@@ -222,7 +216,7 @@ def _execute(ctx: CommandContext, action: Action, settings: Settings, run: RunCo
         result = result.with_notes(error.as_problem).with_failure(error)
     result = _add_losses(run, result)
 
-    cluster: ClusterChangeData = {"before": result.cluster_before, "after": None}
+    cluster = {"before": result.cluster_before, "after": None}
     if result.is_unchanged:
         cluster["after"] = cluster["before"]
     else:
@@ -233,7 +227,6 @@ def _execute(ctx: CommandContext, action: Action, settings: Settings, run: RunCo
             note = describe_failure("the collection of the cluster's final state", error)
             result = result.with_notes(note)
 
-    result = result.with_notes(*describe_quorum(result.report, cluster))
     report = replace(result.report, elapsed=run.progress.elapsed())
     data = {
         **report.as_dict(),

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
-import logging
 from contextlib import suppress
+from functools import partial
 
 from metalk8s_expand.cluster.config import arguments
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE
@@ -16,11 +16,8 @@ from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.reports import storage
 from metalk8s_expand.runs.reports.loader import load_report
-from metalk8s_expand.runs.reports.render import render_stored_report
-from metalk8s_expand.runs.reports.storage import save_html_report
-from metalk8s_expand.runs.reports.timeline import build_trace
-
-log = logging.getLogger(__name__)
+from metalk8s_expand.runs.reports.render import render_report
+from metalk8s_expand.runs.reports.trace import build_trace
 
 LIST_RUNS_HINT = Hint("list the recent runs: ", build_command("status"))
 FORMATS = ("text", "html", "trace")
@@ -38,18 +35,18 @@ def report(
         raise SettingsError(INVALID_ARGUMENTS_MESSAGE, problems=[problem])
 
     run_id, data = _read_report(ctx, run)
+    if content:
+        return storage.build_page(data)
     if report_format == "html":
         path = cache.locate_html_report(ctx.opts, run_id)
         if not path.is_file():
-            path = save_html_report(ctx.opts, run_id, data)
-        if content:
-            return path.read_text(encoding="utf-8")
+            path = storage.save_html_report(ctx.opts, run_id, data)
         return ctx.render(lambda _: str(path), {"page": str(path)})
     if report_format == "trace":
         trace = build_trace(load_report(data))
         # Perfetto needs JSON, even if the operator did not pass --out=json.
         return json.dumps(trace) if ctx.renders_text else trace
-    return ctx.render(render_stored_report, data, exit_code=False)
+    return ctx.render(partial(render_report, with_evidence=True), data, exit_code=False)
 
 
 def _read_report(ctx: CommandContext, run: str | None) -> tuple[str, Result]:
@@ -61,14 +58,13 @@ def _read_report(ctx: CommandContext, run: str | None) -> tuple[str, Result]:
         raise SettingsError(
             "there is no report yet",
             code="report-not-found",
-            hint="expand, add_node and remove_node each save a report on the master that runs them",
+            hint="each command that changes the cluster saves a report on the master that runs it",
         )
     if run_id not in report_paths:
         raise SettingsError(
             f"there is no report {run_id!r}", code="report-not-found", hint=LIST_RUNS_HINT
         )
     path = report_paths[run_id]
-    log.debug("Reading the report %s", path)
     data = cache.load_report(path)
     if data is None:
         raise ExpandError(

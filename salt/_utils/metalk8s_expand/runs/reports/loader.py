@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -15,30 +15,42 @@ from metalk8s_expand.platform.messages import (
     GENERAL_CODE,
     Hint,
     Problem,
+    ProblemData,
     load_hint,
     load_problems,
-    to_problem,
 )
-from metalk8s_expand.runs.reports.report import ANNOUNCEMENT_CODES, PHASE_LABELS, ClusterStateData
+from metalk8s_expand.runs.reports.report import (
+    ANNOUNCEMENT_CODES,
+    ClusterStateData,
+    build_skip_note,
+)
 from metalk8s_expand.runs.steps import StepName
 
+INTERRUPTED_CODE = "run-interrupted"
 # How release 0.1.0 began a message about a node: "node w-1: ", "w-1: " or "w-1 is ".
 _NODE_PREFIX = re.compile(
     r"(?:[Nn]ode )?(?P<name>[a-z0-9](?:[a-z0-9.-]*[a-z0-9])?)(?:: | (?=is |was |lacks |has ))"
 )
+# A report does not name its operation, but only that operation writes the key. A replacement also
+# has the key of a removal, so the first match counts.
+_OPERATIONS_BY_KEY = {
+    "replacement": "Replacement",
+    "plan": "Removal",
+    "rebooted_nodes": "Reboot",
+    "prepared": "Preparation",
+}
 
 
 class NodeOutcome(StrEnum):
-    """What a run did to a node. Tables list nodes in this order, so that failures come first."""
-
+    ADDED = "added"
+    PREPARED = "prepared"
+    REBOOTED = "rebooted"
+    REMOVED = "removed"
+    # Any other success, such as new labels or the rest of an earlier run.
+    DONE = "done"
     FAILED = "failed"
     STOPPED = "stopped"
     SKIPPED = "skipped"
-    PREPARED = "prepared"
-    ADDED = "added"
-    CHANGED = "changed"
-    REMOVED = "removed"
-    UNCHANGED = "unchanged"
 
 
 UNSUCCESSFUL = (NodeOutcome.FAILED, NodeOutcome.STOPPED, NodeOutcome.SKIPPED)
@@ -47,8 +59,6 @@ UNSUCCESSFUL = (NodeOutcome.FAILED, NodeOutcome.STOPPED, NodeOutcome.SKIPPED)
 class Span(NamedTuple):
     """A step of a node, one of its Salt states, or a cluster-wide phase."""
 
-    # Empty for a phase.
-    node: str
     name: str
     # In seconds since the start of the run.
     start: float
@@ -77,20 +87,27 @@ class LoadedNode:
     undone: list[Hint]
     state: Hint
 
+    @property
+    def elapsed(self) -> float:
+        start = min((step.start for step in self.steps), default=0.0)
+        return max((step.end for step in self.steps), default=0.0) - start
+
 
 @dataclass(frozen=True)
 class LoadedReport:
     """See ``Report`` and ``ReportDetails``. What a command does not report is empty."""
 
     id: str
+    # Such as "Reboot". For an attempt, its function and perhaps its nodes.
+    title: str
+    # Whether the run was refused, has crashed or was killed, so that it only has an error.
+    is_attempt: bool
     ok: bool
     retcode: int
     started: float
     elapsed: float
     # The command line that repeats or resumes the run.
     command: str | None
-    # If the run was refused, has crashed or was killed: its function, and perhaps its nodes.
-    attempt: str | None
     error: LoadedError | None
     nodes: list[LoadedNode]
     unchanged_nodes: list[str]
@@ -102,47 +119,40 @@ class LoadedReport:
     # Each task with its nodes.
     follow_up: list[tuple[list[str], Hint]]
     losses: list[Loss]
-    unrecovered_workloads: list[Mapping[str, Any]]
+    unrecovered_workload_count: int
     snapshot: Mapping[str, Any] | None
-    changes: list[Mapping[str, Any]]
-    # One for each node that the run was to remove.
-    removal_plans: list[Mapping[str, Any]]
-    replacement: Mapping[str, Any] | None
-    # The old node, if this run has both removed it and verified the new one.
-    replaced: str | None
+    is_replacement: bool
+    # The old and the new node, if this run has both removed one and verified the other.
+    replaced: tuple[str, str] | None
     # The path of the HTML report.
     page: str | None
     versions: Mapping[str, str | None]
     tracebacks: list[list[str]]
 
     @property
-    def steps(self) -> list[Span]:
-        return [step for node in self.nodes for step in node.steps]
+    def is_interrupted(self) -> bool:
+        """Its report was saved in advance, so the exit code and the duration are not real."""
+        return self.error is not None and self.error.code == INTERRUPTED_CODE
 
 
 def load_report(stored: Mapping[str, Any]) -> LoadedReport:
     data = _migrate(stored)
-    started, plan, cluster = data["started"], data.get("plan"), data.get("cluster", {})
+    started = data["started"]
+    operation = next((name for key, name in _OPERATIONS_BY_KEY.items() if key in data), "Expansion")
+    cluster = data.get("cluster", {})
     return LoadedReport(
         id=data["id"],
+        title=data.get("attempt", operation),
+        is_attempt="attempt" in data,
         ok=data["ok"],
         retcode=data["retcode"],
         started=started,
         elapsed=float(data["elapsed"]),
         command=data.get("command"),
-        attempt=data.get("attempt"),
         error=load_error(data["error"]) if "error" in data else None,
-        nodes=_load_nodes(data),
+        nodes=list(_load_nodes(data, started)),
         unchanged_nodes=data.get("unchanged_nodes", []),
-        phases=[
-            Span(
-                "",
-                PHASE_LABELS.get(phase["name"], phase["name"]),
-                max(0.0, phase["started"] - started),
-                phase["elapsed"],
-            )
-            for phase in data.get("phases", ())
-        ],
+        phases=[_load_span(phase, started) for phase in data.get("phases", ())],
         before=cluster.get("before"),
         after=cluster.get("after"),
         notes=_load_notes(data),
@@ -152,12 +162,10 @@ def load_report(stored: Mapping[str, Any]) -> LoadedReport:
             for task in data.get("follow_up", ())
         ],
         losses=[load_loss(loss) for loss in data.get("accepted_losses", ())],
-        unrecovered_workloads=data.get("unrecovered_workloads", []),
+        unrecovered_workload_count=len(data.get("unrecovered_workloads", ())),
         snapshot=data.get("snapshot"),
-        changes=data.get("changes", []),
-        removal_plans=[] if plan is None else plan.get("nodes", [plan]),
-        replacement=data.get("replacement"),
-        replaced=data.get("replaced"),
+        is_replacement="replacement" in data,
+        replaced=(data["replaced"], data["replacement"]["new"]) if "replaced" in data else None,
         page=data.get("page"),
         versions=data.get("versions", {}),
         tracebacks=data.get("tracebacks", []),
@@ -165,112 +173,113 @@ def load_report(stored: Mapping[str, Any]) -> LoadedReport:
 
 
 def _migrate(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Derive what the reports of earlier releases lack, and drop the keys that are null."""
-    data = {"notes": [], **{key: value for key, value in stored.items() if value is not None}}
+    """Drop the keys that are null, and derive those that earlier releases did not write."""
+    data = {key: value for key, value in stored.items() if value is not None}
     data["nodes"] = [dict(node) for node in data.get("nodes", ())]
-    if "started" not in data:
-        starts = (
-            step.get("started", 0.0) for node in data["nodes"] for step in node.get("steps", ())
-        )
-        data["started"] = min(starts, default=0.0)
-    if "metalk8s_expand.remove_node" in data.get("command", "") and "attempt" not in data:
-        data.setdefault("plan", {"node": data.get("removed")})
+    steps = (step for node in data["nodes"] for step in node.get("steps", ()))
+    data.setdefault("started", min((step.get("started", 0.0) for step in steps), default=0.0))
+    if "remove_node" in data.get("command", ""):
+        data.setdefault("plan", {})
+    # Without their nodes, similar messages would be merged into one that names only the first.
     if "note_details" not in data:
-        notes = [_find_node(text) for text in data["notes"]]
-        data["note_details"] = [note.as_dict() for note in notes]
-        unchanged = [note.node for note in notes if note.message.text == "nothing to change"]
-        data.setdefault("unchanged_nodes", unchanged)
+        data["note_details"] = [_find_node(text) for text in data.get("notes", ())]
+        unchanged = (
+            each for each in data["note_details"] if each["message"] == "nothing to change"
+        )
+        data.setdefault("unchanged_nodes", [each["node"] for each in unchanged])
     for node in data["nodes"]:
         if (error := node.get("error")) and "problem_details" not in error:
-            details = [_find_node(each.text).as_dict() for each in load_error(error).problems]
+            details = [_find_node(each.text) for each in load_error(error).problems]
             node["error"] = {**error, "problem_details": details}
     return data
 
 
-def _find_node(text: str) -> Problem:
+def _find_node(text: str) -> ProblemData:
     match = _NODE_PREFIX.match(text)
-    return Problem(GENERAL_CODE, text[match.end() :], match["name"]) if match else to_problem(text)
+    message, node = (text[match.end() :], match["name"]) if match else (text, None)
+    return Problem(GENERAL_CODE, message, node).as_dict()
 
 
-def _load_nodes(data: Mapping[str, Any]) -> list[LoadedNode]:
-    plan = data.get("plan")
+def _load_nodes(data: Mapping[str, Any], started: float) -> Iterator[LoadedNode]:
     before = data.get("cluster", {}).get("before")
     existing = {node["name"] for node in before["nodes"]} if before else set()
-    prepared = set(data.get("prepared", ()))
-    nodes = []
+    prepared, rebooted = set(data.get("prepared", ())), set(data.get("rebooted_nodes", ()))
     for node in data["nodes"]:
         name, planned, commands = node["name"], node.get("planned_steps", []), node.get("commands")
         error = load_error(node["error"]) if node.get("error") else None
-        # A run that removes nodes may also add some.
-        is_removal = plan is not None and (
-            StepName.GUARD in planned if planned else plan.get("node") in (None, name)
+        # A replacement also adds a node.
+        is_removal = "plan" in data and (
+            StepName.GUARD in planned if planned else data["plan"].get("node") in (None, name)
         )
-        if error and error.retcode == StoppedError.retcode:
-            outcome = NodeOutcome.STOPPED
-        elif node.get("skipped") and not error:
+        if error:
+            is_stopped = error.retcode == StoppedError.retcode
+            outcome = NodeOutcome.STOPPED if is_stopped else NodeOutcome.FAILED
+        elif node.get("skipped"):
             outcome = NodeOutcome.SKIPPED
-        elif error or not node["ok"]:
+        elif not node["ok"]:
             outcome = NodeOutcome.FAILED
         elif is_removal:
             outcome = NodeOutcome.REMOVED
             existing.discard(name)
         elif name in prepared:
             outcome = NodeOutcome.PREPARED
+        elif name in rebooted:
+            outcome = NodeOutcome.REBOOTED
         else:
-            outcome = NodeOutcome.CHANGED if name in existing else NodeOutcome.ADDED
-        nodes.append(
-            LoadedNode(
-                name,
-                outcome,
-                is_removal,
-                _load_steps(node, data["started"]),
-                planned,
-                error,
-                node.get("skipped"),
-                [load_hint(change, commands) for change in node.get("undone", ())],
-                load_hint(node.get("state"), commands),
-            )
+            outcome = NodeOutcome.ADDED if before and name not in existing else NodeOutcome.DONE
+        yield LoadedNode(
+            name=name,
+            outcome=outcome,
+            is_removal=is_removal,
+            steps=list(_load_steps(node, started)),
+            planned_steps=planned,
+            error=error,
+            skipped=node.get("skipped"),
+            undone=[load_hint(change, commands) for change in node.get("undone", ())],
+            state=load_hint(node.get("state"), commands),
         )
-    return nodes
 
 
-def _load_steps(node: Mapping[str, Any], run_start: float) -> list[Span]:
+def _load_span(data: Mapping[str, Any], run_start: float) -> Span:
+    # The system's time may have been set back during the run.
+    start = max(0.0, data.get("started", 0.0) - run_start)
+    elapsed = max(0.0, float(data["elapsed"]))
+    return Span(data["name"], start, elapsed, data.get("ok", True), data.get("detail", ""))
+
+
+def _load_steps(node: Mapping[str, Any], run_start: float) -> Iterator[Span]:
     """A report lists the Salt states of a step before it, and names them "STEP: STATE"."""
-    steps = []
     states: dict[str, list[Span]] = {}
-    for step in node.get("steps", ()):
-        name, _, state = step["name"].partition(": ")
-        start = max(0.0, step.get("started", 0.0) - run_start)
-        elapsed = max(0.0, float(step["elapsed"]))
-        span = Span(node["name"], state or name, start, elapsed, step["ok"], step.get("detail", ""))
+    for entry in node.get("steps", ()):
+        span = _load_span(entry, run_start)
+        step, _, state = span.name.partition(": ")
         if state:
-            states.setdefault(name, []).append(span)
+            states.setdefault(step, []).append(span._replace(name=state))
         else:
-            steps.append(span._replace(states=_align_states(states.pop(name, []), span)))
-    return steps
+            yield span._replace(states=tuple(_align_states(states.pop(step, []), span)))
 
 
-def _align_states(states: list[Span], step: Span) -> tuple[Span, ...]:
-    """Place the Salt states back to back, so that they end with their step.
-
-    A report has the duration of each state, but not its start. If the states add up to more than
-    the step, they are scaled down to fit.
-    """
+def _align_states(states: list[Span], step: Span) -> Iterator[Span]:
+    """Salt only gives their durations, so place them back to back, within the end of their step."""
     total = sum(state.elapsed for state in states)
     scale = min(1.0, step.elapsed / total) if total else 1.0
     start = step.end - total * scale
-    aligned = []
     for state in states:
-        aligned.append(state._replace(start=start, elapsed=state.elapsed * scale))
-        start = aligned[-1].end
-    return tuple(aligned)
+        yield state._replace(start=start, elapsed=state.elapsed * scale)
+        start += state.elapsed * scale
 
 
 def _load_notes(data: Mapping[str, Any]) -> list[Problem]:
-    """Leave out the plan's announcements, and what the follow-up work repeats."""
-    tasks = {(task["code"], node) for task in data.get("follow_up", ()) for node in task["nodes"]}
-    return [
-        note
-        for note in load_problems(data["notes"], data["note_details"])
-        if note.code not in ANNOUNCEMENT_CODES and (note.code, note.node) not in tasks
+    """Say why nodes were skipped. Omit the plan's announcements, and what is said elsewhere."""
+    notes = [
+        build_skip_note(node["name"], load_hint(node["skipped"], node.get("commands")))
+        for node in data["nodes"]
+        if node.get("skipped")
     ]
+    skips = {note.text for note in notes}
+    tasks = {(task["code"], node) for task in data.get("follow_up", ()) for node in task["nodes"]}
+    for note in load_problems(data.get("notes", ()), data["note_details"]):
+        is_repeated = note.text in skips or (note.code, note.node) in tasks
+        if not is_repeated and note.code not in ANNOUNCEMENT_CODES:
+            notes.append(note)
+    return notes

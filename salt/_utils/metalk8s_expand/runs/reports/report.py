@@ -11,7 +11,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, TypedDict, cast
 
-from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.cordon import CORDON_TAINT, is_cordoned
@@ -28,18 +27,10 @@ from metalk8s_expand.platform.messages import (
     serialize_commands,
     serialize_details,
     serialize_texts,
-    to_problem,
 )
 from metalk8s_expand.platform.sanitize import sanitize_json
-from metalk8s_expand.runs.steps import StepName
 
 UNCHANGED_CODE = "node-unchanged"
-
-
-READY = "ready"
-# An etcd member has no name until it starts.
-UNSTARTED_MEMBER = "(never started)"
-
 DEAD_PEERS_CODE = "dead-bgp-peers"
 PROXY_RESTART_CODE = "api-proxies-restart"
 FINALIZERS_CODE = "node-has-finalizers"
@@ -47,70 +38,9 @@ VIRTUAL_IPS_CODE = "virtual-ips-move"
 # These announce what the run is about to do or wait for, so a printed report omits them.
 ANNOUNCEMENT_CODES = (DEAD_PEERS_CODE, PROXY_RESTART_CODE, FINALIZERS_CODE, VIRTUAL_IPS_CODE)
 
-
-class FollowUpData(TypedDict):
-    """Work that is left to the operator."""
-
-    code: str
-    nodes: list[str]
-    # The text without the names of the nodes.
-    message: str
-    commands: list[str]
-
-
-class NodeStateData(TypedDict):
-    name: str
-    roles: list[str]
-    # Each has the form "key:effect".
-    taints: list[str]
-    # For example "ready", "not ready" or "not deployed".
-    state: str
-    cordoned: bool
-
-
-class MemberData(TypedDict):
-    """An etcd member, in a report and in the result of ``status``."""
-
-    name: str
-    learner: bool
-    # None if its health is unknown.
-    healthy: bool | None
-    leads: bool
-    # In bytes.
-    db_size: int | None
-
-
-class ClusterStateData(TypedDict):
-    # Sorted by name.
-    nodes: list[NodeStateData]
-    # None if etcd did not respond.
-    etcd: list[MemberData] | None
-
-
-class ClusterChangeData(TypedDict):
-    """The cluster before and after a run. A state is None if it could not be read."""
-
-    before: ClusterStateData | None
-    after: ClusterStateData | None
-
-
-def build_follow_up(code: str, nodes: Iterable[str], message: Text) -> FollowUpData:
-    return {
-        "code": code,
-        "nodes": list(nodes),
-        "message": str(message),
-        "commands": serialize_commands(message),
-    }
-
-
-def add_note(report: dict[str, Any], note: Problem) -> None:
-    """Add a note to a report that is already in its JSON form."""
-    report["notes"] = [*report["notes"], note.text]
-    report["note_details"] = [*report.get("note_details", ()), note.as_dict()]
-
-
-def build_skip_note(node: str, reason: Text) -> Problem:
-    return Problem("node-skipped", Hint("was skipped: ", reason), node, prefix=f"{node} ")
+READY = "ready"
+# An etcd member has no name until it starts.
+UNSTARTED_MEMBER = "(never started)"
 
 
 @dataclass(frozen=True)
@@ -192,6 +122,35 @@ class Report:
         }
 
 
+def add_note(report: dict[str, Any], note: Problem) -> None:
+    """Add a note to a report that is already in its JSON form."""
+    report["notes"] = [*report["notes"], note.text]
+    report["note_details"] = [*report.get("note_details", ()), note.as_dict()]
+
+
+def build_skip_note(node: str, reason: Text) -> Problem:
+    return Problem("node-skipped", Hint("was skipped: ", reason), node, prefix=f"{node} ")
+
+
+class FollowUpData(TypedDict):
+    """Work that is left to the operator."""
+
+    code: str
+    nodes: list[str]
+    # The text without the names of the nodes.
+    message: str
+    commands: list[str]
+
+
+def build_follow_up(code: str, nodes: Iterable[str], message: Text) -> FollowUpData:
+    return {
+        "code": code,
+        "nodes": list(nodes),
+        "message": str(message),
+        "commands": serialize_commands(message),
+    }
+
+
 class PhaseName(StrEnum):
     """The names of the phases in the JSON report. They are part of the public interface."""
 
@@ -206,18 +165,6 @@ class PhaseName(StrEnum):
     REFERENCES = "references"
     FINAL_CHECKS = "final_checks"
 
-
-PHASE_LABELS: dict[str, str] = {
-    PhaseName.WAITING: "wait for earlier runs",
-    PhaseName.PLANNING: "planning",
-    PhaseName.SNAPSHOT: "etcd snapshot",
-    PhaseName.SALT_SSH: "salt-ssh setup",
-    PhaseName.CANARY: "canary check",
-    PhaseName.COREDNS: "CoreDNS restart",
-    PhaseName.PROXIES: "API proxy updates",
-    PhaseName.REFERENCES: "references to the node",
-    PhaseName.FINAL_CHECKS: "final checks",
-}
 
 # Every run passes through these phases, but they often have nothing to do. They are only recorded
 # if they take noticeable time.
@@ -260,6 +207,35 @@ class PhaseLog:
         return sorted(self._phases, key=lambda phase: phase["started"])
 
 
+class NodeStateData(TypedDict):
+    name: str
+    roles: list[str]
+    # Each has the form "key:effect".
+    taints: list[str]
+    # For example "ready", "not ready" or "not deployed".
+    state: str
+    cordoned: bool
+
+
+class MemberData(TypedDict):
+    """An etcd member, in a report and in the result of ``status``."""
+
+    name: str
+    learner: bool
+    # None if its health is unknown.
+    healthy: bool | None
+    leads: bool
+    # In bytes.
+    db_size: int | None
+
+
+class ClusterStateData(TypedDict):
+    # Sorted by name.
+    nodes: list[NodeStateData]
+    # None if etcd did not respond.
+    etcd: list[MemberData] | None
+
+
 def describe_cluster(
     nodes: Iterable[NodeObject], members: Sequence[Member] | None
 ) -> ClusterStateData:
@@ -269,6 +245,24 @@ def describe_cluster(
         "etcd": None if members is None else [describe_member(member) for member in members],
     }
     return cast(ClusterStateData, sanitize_json(state))
+
+
+def _describe_node(node: NodeObject) -> NodeStateData:
+    if termination.is_terminating(node):
+        state = termination.STATE
+    elif not health.is_deployed(node):
+        state = "not deployed"
+    else:
+        state = "not ready" if health.find_ready_problems(node) else READY
+    # The field ``cordoned`` says the same as its taint.
+    taints = [taint for taint in get_taints(node) if taint.get("key") != CORDON_TAINT]
+    return {
+        "name": get_name(node),
+        "roles": list(roles.parse_roles(get_labels(node))),
+        "taints": [f"{taint.get('key')}:{taint.get('effect')}" for taint in taints],
+        "state": state,
+        "cordoned": is_cordoned(node),
+    }
 
 
 def describe_member(member: Member) -> MemberData:
@@ -281,51 +275,13 @@ def describe_member(member: Member) -> MemberData:
     }
 
 
-def count_voters(state: ClusterStateData | None) -> int:
-    members = state["etcd"] if state else None
-    return sum(not member["learner"] for member in members or ())
-
-
-def measure_tolerance(state: ClusterStateData) -> dict[str, int]:
-    """Return the figures of ``quorum.compute_tolerance`` for the members in a report."""
-    voters = count_voters(state)
-    healthy = sum(bool(each["healthy"]) and not each["learner"] for each in state["etcd"] or ())
-    needed = quorum.compute_quorum(max(voters, 1))
-    return {"voters": voters, "healthy": healthy, "needed": needed, "failures": healthy - needed}
-
-
 def format_tolerance(etcd: Mapping[str, Any]) -> str:
     """For example: "3 voters, 3 healthy, 2 needed: tolerates 1 further failure"."""
-    voters, margin = format_count(etcd["voters"], "voter"), format_margin(etcd["failures"])
+    margin = "has no quorum" if etcd["failures"] < 0 else "tolerates no further failure"
+    if etcd["failures"] > 0:
+        margin = f"tolerates {format_count(etcd['failures'], 'further failure')}"
+    voters = format_count(etcd["voters"], "voter")
     return f"{voters}, {etcd['healthy']} healthy, {etcd['needed']} needed: {margin}"
-
-
-def format_margin(failures: int) -> str:
-    if failures < 0:
-        return "has no quorum"
-    if failures == 0:
-        return "tolerates no further failure"
-    return f"tolerates {format_count(failures, 'further failure')}"
-
-
-def _describe_node(node: NodeObject) -> NodeStateData:
-    # The field ``cordoned`` says the same as its taint.
-    taints = [taint for taint in get_taints(node) if taint.get("key") != CORDON_TAINT]
-    return {
-        "name": get_name(node),
-        "roles": list(roles.parse_roles(get_labels(node))),
-        "taints": [f"{taint.get('key')}:{taint.get('effect')}" for taint in taints],
-        "state": _classify_node(node),
-        "cordoned": is_cordoned(node),
-    }
-
-
-def _classify_node(node: NodeObject) -> str:
-    if termination.is_terminating(node):
-        return termination.STATE
-    if not health.is_deployed(node):
-        return "not deployed"
-    return "not ready" if health.find_ready_problems(node) else READY
 
 
 class ReportDetails(TypedDict, total=False):
@@ -407,16 +363,3 @@ class OperationResult:
         return replace(
             self, report=replace(self.report, ok=False, retcode=error.retcode, error=error)
         )
-
-
-def describe_quorum(report: Report, cluster: ClusterChangeData) -> list[Problem]:
-    """Return a note if a run has removed a member, and ends with fewer voters or an even number."""
-    before, after = count_voters(cluster["before"]), count_voters(cluster["after"])
-    steps = {step.name for node in report.nodes for step in node.steps if step.ok}
-    has_kept_size = 0 < before <= after
-    if StepName.MEMBER not in steps or not after or (has_kept_size and after % 2 == 1):
-        return []
-    voters = format_count(after, "voter")
-    return [
-        to_problem(f"etcd now has {voters}, and needs {quorum.compute_quorum(after)} for a quorum")
-    ]

@@ -8,7 +8,7 @@ from metalk8s_expand.platform.console.text import render_text
 from metalk8s_expand.runs.reports.html_report import render_html
 from metalk8s_expand.runs.reports.loader import load_report
 from metalk8s_expand.runs.reports.render import render_report
-from metalk8s_expand.runs.reports.timeline import build_trace
+from metalk8s_expand.runs.reports.trace import build_trace
 from tests.extension import ROOT
 from tests.fakes import run_reports
 
@@ -31,7 +31,7 @@ def test_removal_is_identified_by_its_plan_or_its_command(missing):
     del stored[missing]
 
     assert [node.outcome for node in load_report(stored).nodes] == ["removed"]
-    assert "Removal of cp-2" in render_html(stored)
+    assert "Removal: 1 node removed" in render_html(stored)
 
 
 @pytest.mark.parametrize("path", STORED_REPORTS, ids=lambda path: path.name)

@@ -43,7 +43,7 @@ FULL = Report(
 def test_report_text_has_failures_nodes_and_notes() -> None:
     data = json.loads(json.dumps({**FULL.as_dict(), "command": "salt-run metalk8s_expand.expand"}))
     assert render_text(render_report(data)).splitlines() == [
-        "run r1 FAILED after 1 min 02 s: 4 nodes, 2 failed, 1 skipped, 1 done",
+        "run r1 FAILED after 1 min 02 s: 1 node done, 2 failed, 1 skipped",
         "",
         "Failures:",
         "  cp-1: state etcd failed",
@@ -54,15 +54,15 @@ def test_report_text_has_failures_nodes_and_notes() -> None:
         "",
         "Continue with: salt-run metalk8s_expand.expand",
         "",
-        "node      result                steps  duration    longest step",
-        "cp-1      FAILED in deploy      1      1 min 01 s  deploy (1 min 01 s)",
-        "worker-3  FAILED                0",
-        "worker-1  skipped: cp-1 failed  0",
-        "worker-2  ok                    0",
+        "node      result            steps  duration    longest step",
+        "cp-1      FAILED in deploy  1      1 min 01 s  deploy (1 min 01 s)",
+        "worker-3  FAILED            0",
+        "worker-2  ok                0",
         "",
         "etcd snapshot: /s/etcd-1-r1.db (2.9 MiB, from cp-2), copied to /mnt/etcd-1-r1.db",
         "",
         "Notes:",
+        "- worker-1 was skipped: cp-1 failed",
         "- etcd has two members",
     ]
 
@@ -89,7 +89,7 @@ def test_steps_of_an_earlier_release_are_counted_without_its_plan() -> None:
 def test_stopped_node_has_not_failed() -> None:
     rows = render_rows(run_reports.stopped())
 
-    assert rows[0].endswith("4 nodes, 1 stopped, 1 skipped, 2 done")
+    assert rows[0].endswith("2 nodes added, 1 stopped, 1 skipped")
     assert any(row.startswith("worker-1 stopped 5 of 7 ") for row in rows)
 
 
