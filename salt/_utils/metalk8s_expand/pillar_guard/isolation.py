@@ -47,8 +47,8 @@ CHARACTERS_PER_VALUE = 100
 MAX_DEPTH = 100
 # The key at the start of a line, in YAML or JSON, even if its colon is missing.
 _DECLARATION_KEY = re.compile(r"""^(\{\s*)?["']?metalk8s_expand["':\s]""", re.MULTILINE)
+_TOO_LARGE = "YAML aliases expand to more than {} values: use defaults and profiles instead"
 _TOO_DEEP = f"is nested more than {MAX_DEPTH} levels deep: check its brackets and indentation"
-_ANCHOR = re.compile(r"&[\w-]")
 
 
 def is_guard(root: str) -> bool:
@@ -246,8 +246,7 @@ class BoundedRenderers:
         def render_bounded(source: Any, *args: Any, **kwargs: Any) -> Any:
             if name in ("yaml", "yamlex"):
                 source = source if isinstance(source, str) else source.read()
-                _check_text_depth(source)
-                check_aliases(source)
+                _check_yaml(source)
             data = render(source, *args, **kwargs)
             _check_data_depth(data)
             return data
@@ -270,19 +269,48 @@ class _DeclarationRenderers(BoundedRenderers):
         return render_declaration
 
 
-def _check_text_depth(text: str) -> None:
-    """Raise ValueError if YAML is nested too deeply. Unlike loading, parsing does not recurse."""
+def _check_yaml(text: str) -> None:
+    """Raise ValueError if YAML is nested too deeply, or its aliases recurse or expand too far.
+
+    A few hundred bytes can stand for billions of values (a "billion laughs" document), which all
+    code that copies or walks the pillar would then visit. Unlike loading, parsing neither recurses
+    nor expands anything.
+    """
     import yaml
 
-    depth = 0
-    # The renderer reports a syntax error itself.
+    # The number of values so far: as they are written, and with each alias expanded.
+    written = expanded = 0
+    has_alias = False
+    # The start of each open collection, and the value of ``expanded`` there.
+    parents: List[Tuple[Any, int]] = []
+    sizes_by_anchor: Dict[Optional[str], int] = {}
+    # The renderer reports a syntax error or an undefined alias itself.
     with suppress(yaml.YAMLError):
         for event in yaml.parse(text, Loader=getattr(yaml, "CSafeLoader", yaml.SafeLoader)):
-            depth += isinstance(event, yaml.CollectionStartEvent)
-            depth -= isinstance(event, yaml.CollectionEndEvent)
-            if depth > MAX_DEPTH:
-                mark: Any = event.start_mark
-                raise ValueError(f"line {mark.line + 1}: {_TOO_DEEP}")
+            if isinstance(event, yaml.ScalarEvent):
+                sizes_by_anchor[event.anchor] = 1 + len(event.value) // CHARACTERS_PER_VALUE
+                written, expanded = written + 1, expanded + sizes_by_anchor[event.anchor]
+            elif isinstance(event, yaml.CollectionStartEvent):
+                parents.append((event, expanded))
+                written, expanded = written + 1, expanded + 1
+                if len(parents) > MAX_DEPTH:
+                    raise _build_error(event, _TOO_DEEP)
+            elif isinstance(event, yaml.AliasEvent):
+                for start, _ in parents:
+                    if start.anchor == event.anchor:
+                        raise _build_error(start, "a YAML alias contains itself")
+                has_alias = True
+                expanded += sizes_by_anchor.get(event.anchor, 0)
+            elif isinstance(event, yaml.CollectionEndEvent):
+                start, before = parents.pop()
+                sizes_by_anchor[start.anchor] = expanded - before
+                limit = max(MAX_VALUES, MAX_EXPANSION * written)
+                if has_alias and expanded - before > limit:
+                    raise _build_error(start, _TOO_LARGE.format(limit))
+
+
+def _build_error(event: Any, message: str) -> ValueError:
+    return ValueError(f"line {event.start_mark.line + 1}: {message}")
 
 
 def _check_data_depth(data: Any) -> None:
@@ -297,46 +325,3 @@ def _check_data_depth(data: Any) -> None:
         for container in containers.values():
             level.extend(container.values() if isinstance(container, dict) else container)
     raise ValueError(_TOO_DEEP)
-
-
-def check_aliases(text: str) -> None:
-    """Raise ValueError if the aliases of a YAML document are recursive or expand too far.
-
-    A few hundred bytes can stand for billions of values (a "billion laughs" document), which all
-    code that copies or walks the pillar would then visit.
-    """
-    import yaml
-
-    if "*" not in text or not _ANCHOR.search(text):
-        return
-    try:
-        root = yaml.compose(text, Loader=getattr(yaml, "CSafeLoader", yaml.SafeLoader))
-    except yaml.YAMLError:
-        return  # The renderer reports this error itself.
-    # The expanded size of each node. None marks a node that is still being measured.
-    sizes: Dict[Any, Optional[int]] = {}
-
-    def measure(node: Any) -> int:
-        if node in sizes:
-            cached_size = sizes[node]
-            if cached_size is None:
-                raise ValueError(f"line {node.start_mark.line + 1}: a YAML alias contains itself")
-            return cached_size
-        sizes[node] = None
-        if isinstance(node, yaml.MappingNode):
-            size = 1 + sum(measure(key) + measure(value) for key, value in node.value)
-        elif isinstance(node, yaml.SequenceNode):
-            size = 1 + sum(map(measure, node.value))
-        else:
-            size = 1 + len(node.value) // CHARACTERS_PER_VALUE
-        limit = max(MAX_VALUES, MAX_EXPANSION * len(sizes))
-        if size > limit:
-            raise ValueError(
-                f"line {node.start_mark.line + 1}: YAML aliases expand to more than {limit} values:"
-                " use defaults and profiles instead of nested aliases"
-            )
-        sizes[node] = size
-        return size
-
-    if root is not None:
-        measure(root)
