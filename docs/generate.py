@@ -1,7 +1,7 @@
 """Write from the code what repeats it: ``python docs/generate.py``.
 
-These are the reference, the page of errors, and the checks and thresholds in the schema and in the
-example of the pillar. A test compares them with the code.
+These are the reference, the page of errors, the pillar's schema, and the thresholds in its example.
+A test compares them with the code.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Render the pillar's schema, its example and its table of keys from the code's settings."""
+"""Render the pillar's schema, its example and its reference tables from the parser's keys."""
 
 from __future__ import annotations
 
@@ -9,125 +9,169 @@ from typing import Any
 
 from docs.generator.markdown import format_table
 from docs.generator.source import ROOT
-from metalk8s_expand.cluster.config.preflight import CHECK_NAMES, DESCRIPTIONS, RANGES, Thresholds
+from metalk8s_expand.cluster.config import node_entry
+from metalk8s_expand.cluster.config.preflight import THRESHOLD_KEYS, Thresholds
+from metalk8s_expand.cluster.config.settings import KEYS, PILLAR
+from metalk8s_expand.cluster.nodes.roles import DECLARABLE
+from metalk8s_expand.platform.parsing import scalars
+from metalk8s_expand.platform.parsing.reader import Entries, Key, Keys, ListOf, OneOf, Shape
 
 SCHEMA = ROOT / "pillar" / "metalk8s_expand.schema.json"
 EXAMPLE = ROOT / "pillar" / "metalk8s_expand.sls"
 WIDTH = 120
-Schema = Mapping[str, Any]
+Schema = dict[str, Any]
+
+_DESCRIPTION = (
+    f"Validates a pillar file that has the key `{PILLAR}`, and ignores its other top-level keys. A"
+    " document without that key is validated as the mapping below it. The extension also checks"
+    " what a schema cannot: the range of a quoted number, unique addresses, cluster networks, key"
+    " paths inside `key_directory`, and custom profiles."
+)
+# The nearest that a schema gets to the parsers that are functions.
+_PATTERNS: Mapping[object, str] = {
+    scalars.absolute_path: f"^{scalars.PATH}$",
+    scalars.address: "^[0-9a-fA-F.:]+$",
+    scalars.cidr: "^[0-9a-fA-F.:]+/[0-9]+$",
+    scalars.host: "^[A-Za-z0-9._:-]+$",
+    scalars.host_key: rf"(^|\s)({scalars.HOST_KEY_TYPE})\s+[A-Za-z0-9+/]+",
+}
+_PROFILE_OR_ROLES = {
+    "not": {"required": ["profile"], "anyOf": [{"required": ["roles"]}, {"required": ["taints"]}]},
+    "dependentRequired": {"taints": ["roles"]},
+}
 
 
 def render_schema() -> str:
-    return f"{_json(build_schema())}\n"
+    declaration = {"$ref": "#/$defs/declaration"}
+    schema = {
+        "$schema": "https://json-schema.org/draft/2020-12/schema",
+        "title": f"The {PILLAR} pillar",
+        "description": _DESCRIPTION,
+        "properties": {PILLAR: declaration},
+        "if": {"type": "object", "required": [PILLAR]},
+        "else": declaration,
+        "$defs": {"declaration": _describe(KEYS)},
+    }
+    return f"{json.dumps(schema, indent=2)}\n"
 
 
-def build_schema() -> dict[str, Any]:
-    """Return the schema of the pillar with the checks and thresholds of the code."""
-    found: dict[str, Any] = json.loads(SCHEMA.read_text(encoding="utf-8"))
-    found["$defs"]["skip"]["items"]["enum"] = list(CHECK_NAMES)
-    role_names = found["$defs"]["role"]["enum"]
-    for key, words in (("skip", CHECK_NAMES), ("roles", role_names), ("taints", role_names)):
-        # A list may also be written as comma-separated words.
-        found["$defs"][key]["pattern"] = f"^(({'|'.join(words)})( *, *(?=[a-z])|$))+$"
-    found["$defs"]["thresholds"]["properties"] = {name: _threshold(name) for name in RANGES}
-    return found
+def _describe_key(key: Key) -> Schema:
+    notes = {"description": key.description or None, "default": key.default}
+    return {name: note for name, note in notes.items() if note is not None} | _describe(key.shape)
 
 
-def _threshold(name: str) -> dict[str, Any]:
-    default, meaning = getattr(Thresholds(), name), {"description": DESCRIPTIONS[name]}
-    low, high = RANGES[name]
-    number = {"$ref": "#/$defs/integer", "minimum": low, "maximum": high}
-    if not isinstance(default, Mapping):
-        return {**number, "default": default, **meaning}
-    roles = {role: {**number, "default": of} for role, of in default.items()}
-    return {
-        "type": ["object", "null"], **meaning, "additionalProperties": False, "properties": roles,
-    }  # fmt: skip
+def _describe(shape: Shape) -> Schema:
+    if callable(shape):
+        return _describe_parser(shape)
+    if isinstance(shape, ListOf):
+        return _describe_list(shape)
+    schema: Schema = {"type": ["object", "null"]}
+    if isinstance(shape, Entries):
+        values = _describe_key(shape.value)
+        return schema | {"propertyNames": _describe(shape.name), "additionalProperties": values}
+    schema["additionalProperties"] = False
+    if required := [name for name, key in shape.items() if key.if_missing]:
+        schema["required"] = required
+    if shape is node_entry.NODE_KEYS:
+        schema |= _PROFILE_OR_ROLES
+    return schema | {"properties": {name: _describe_key(key) for name, key in shape.items()}}
 
 
-def _json(value: Any, indent: str = "") -> str:
-    """Return a value as JSON, in one line if it fits."""
-    line, inner = json.dumps(value, ensure_ascii=False), f"{indent}  "
-    if len(indent + line) < WIDTH or not isinstance(value, (dict, list)):
-        return line
-    if isinstance(value, dict):
-        parts = [f"{inner}{json.dumps(key)}: {_json(item, inner)}" for key, item in value.items()]
-        return "{\n" + ",\n".join(parts) + f"\n{indent}}}"
-    if all(isinstance(item, str) for item in value):
-        # These are names, so each space is between two of them.
-        names = textwrap.fill(line[1:-1], WIDTH - len(inner), break_on_hyphens=False)
-        return f"[\n{textwrap.indent(names, inner)}\n{indent}]"
-    return "[\n" + ",\n".join(inner + _json(item, inner) for item in value) + f"\n{indent}]"
+def _describe_list(shape: ListOf) -> Schema:
+    item = _describe(shape.item)
+    schema: Schema = {"type": ["array", "string", "null"], "uniqueItems": True}
+    if not shape.may_be_empty:
+        schema["minItems"] = 1
+    if shape.item is node_entry.parse_taint:
+        schema["type"].append("object")
+        schema |= {"if": {"type": "object"}, "then": item}
+    # A string stands for comma-separated words. Only those of roles and taints are not an enum.
+    words = item.get("enum", DECLARABLE)
+    return schema | {"items": item, "pattern": f"^(({'|'.join(words)})( *, *(?=[a-z])|$))+$"}
+
+
+def _describe_parser(parse: object) -> Schema:
+    match parse:
+        case scalars.Integer(low, high):
+            number = {"type": ["integer", "string"], "pattern": "^[0-9]+$"}
+            return number | {"minimum": low, "maximum": high}
+        case scalars.Except(parser, regex):
+            reserved = {"type": "string", "pattern": f"^({regex})$"}
+            return {"allOf": [_describe(parser), {"not": reserved}]}
+        case OneOf(words):
+            return {"enum": list(words)}
+        case scalars.boolean:
+            spellings = ["".join(f"[{c.upper()}{c}]" for c in word) for word in scalars.BOOLEANS]
+            return {"type": ["boolean", "string"], "pattern": f"^({'|'.join(spellings)})$"}
+        case node_entry.parse_taint:
+            taint = _describe(node_entry.TAINT_KEYS)
+            # Its optional keys may be empty.
+            for name in taint["properties"].keys() - taint["required"]:
+                taint["properties"][name] = {"anyOf": [taint["properties"][name], {"type": "null"}]}
+            return {"anyOf": [_describe(node_entry.ROLE), taint]}
+    pattern = f"^({parse.regex})$" if isinstance(parse, scalars.Pattern) else _PATTERNS[parse]
+    return {"type": "string", "pattern": pattern}
 
 
 def render_example() -> str:
     """Return the example of the pillar with the default of each threshold."""
     lines, margin = [], " " * 6
-    for name in RANGES:
-        comment = f"# {DESCRIPTIONS[name]}"
+    for name, key in THRESHOLD_KEYS.items():
+        comment = f"{margin}# "
         lines += textwrap.wrap(
-            comment, WIDTH, initial_indent=margin, subsequent_indent=f"{margin}# "
+            key.description, WIDTH, initial_indent=comment, subsequent_indent=comment
         )
-        default = getattr(Thresholds(), name)
-        lines.append(f"{margin}{name}: {json.dumps(default).replace(chr(34), '')}")
-    text = EXAMPLE.read_text(encoding="utf-8")
-    head, title, rest = text.partition("\n    thresholds:\n")
+        lines.append(f"{margin}{name}: {_format_yaml(getattr(Thresholds(), name))}")
+    head, title, rest = EXAMPLE.read_text(encoding="utf-8").partition("\n    thresholds:\n")
     return head + title + "\n".join([*lines, "", ""]) + rest.partition("\n\n")[2]
 
 
 def render_keys() -> str:
-    rows, found = [], build_schema()
-    for name, part in found["$defs"]["declaration"]["properties"].items():
-        for path, entry, required in _keys((name,), part, found["$defs"], False):
-            facts = [_kind(entry), *(["required"] if required else [])]
-            if "default" in entry:
-                facts.append(f"default {json.dumps(entry['default'])}".replace('"', ""))
-            rows.append(
-                (f"`{':'.join(path)}`", "; ".join(facts), str(entry.get("description", "")))
-            )
     introduction = (
-        "Keys under `metalk8s_expand`. See also the built-in [profiles](#profiles) and"
+        f"Keys under `{PILLAR}`. See also the built-in [profiles](#profiles) and"
         " the [thresholds](#thresholds)."
     )
-    return f"## Declaration\n\n{introduction}\n\n{format_table(('Key', 'Value', 'Meaning'), rows)}"
+    table = format_table(("Key", "Value", "Meaning"), list(_list_rows(KEYS, "")))
+    return f"## Declaration\n\n{introduction}\n\n{table}"
 
 
-def _keys(
-    path: tuple[str, ...], entry: Schema, definitions: Schema, required: bool
-) -> Iterator[tuple[tuple[str, ...], Schema, bool]]:
-    """Yield each key at and below this one with its path and its schema."""
-    entry = _resolved(entry, definitions)
-    is_map = "properties" not in entry and isinstance(entry.get("additionalProperties"), dict)
-    if entry.get("description") or not (entry.get("properties") or is_map):
-        yield path, entry, required
-    # The thresholds have their own table, next to the checks.
-    if path == ("preflight", "thresholds"):
-        return
-    for name, part in entry.get("properties", {}).items():
-        yield from _keys((*path, name), part, definitions, name in entry.get("required", ()))
-    # The values of labels have no keys of their own.
-    if is_map and path[-1] != "labels":
-        inner = _resolved(entry["additionalProperties"], definitions)
-        for name, part in inner.get("properties", {}).items():
-            yield from _keys(
-                (*path, "NAME", name), part, definitions, name in inner.get("required", ())
-            )
+def render_thresholds() -> str:
+    rows = []
+    for name, key in THRESHOLD_KEYS.items():
+        default = _format_yaml(getattr(Thresholds(), name)).strip("{}").replace(":", "")
+        number = next(iter(key.shape.values())) if isinstance(key.shape, Mapping) else key
+        rows.append((f"`{name}`", default, _name_shape(number.shape), key.description))
+    table = format_table(("Threshold", "Default", "Range", "Meaning"), rows)
+    return f"### Thresholds\n\nSet these under `preflight:thresholds`.\n\n{table}"
 
 
-def _resolved(entry: Schema, definitions: Schema) -> Schema:
-    if "$ref" not in entry:
-        return entry
-    target = _resolved(definitions[str(entry["$ref"]).rpartition("/")[2]], definitions)
-    return {**target, **{key: value for key, value in entry.items() if key != "$ref"}}
+def _list_rows(keys: Keys, prefix: str) -> Iterator[tuple[str, str, str]]:
+    for name, key in keys.items():
+        facts = _name_shape(key.shape)
+        if key.if_missing:
+            facts += "; required"
+        if key.default is not None:
+            facts += f"; default {_format_yaml(key.default)}"
+        yield f"`{prefix}{name}`", facts, key.description
+        if isinstance(key.shape, Entries) and isinstance(key.shape.value.shape, Mapping):
+            yield from _list_rows(key.shape.value.shape, f"{prefix}{name}:NAME:")
+        # The thresholds have their own table, next to the checks.
+        elif isinstance(key.shape, Mapping) and key.shape is not THRESHOLD_KEYS:
+            yield from _list_rows(key.shape, f"{prefix}{name}:")
 
 
-def _kind(entry: Schema) -> str:
-    if "enum" in entry:
-        return " or ".join(dict.fromkeys(str(value).lower() for value in entry["enum"]))
-    if "minimum" in entry:
-        return f"{entry['minimum']} to {entry['maximum']}"
-    kind = entry.get("type")
-    if isinstance(kind, list):
-        # The other types are alternative spellings, or the null of an empty key.
-        kind = kind[0]
-    return {"object": "mapping", "array": "list", "boolean": "true or false"}.get(str(kind), "text")
+def _name_shape(shape: Shape) -> str:
+    match shape:
+        case scalars.Integer(low, high):
+            return f"{low} to {high}"
+        case OneOf(words):
+            return " or ".join(words)
+        case scalars.boolean:
+            return "true or false"
+        case ListOf():
+            return "list"
+    return "text" if callable(shape) else "mapping"
+
+
+def _format_yaml(value: object) -> str:
+    return json.dumps(value).replace('"', "")

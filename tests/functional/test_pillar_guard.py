@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import logging
 import shutil
@@ -15,6 +16,9 @@ import salt.pillar
 from saltfactories.daemons.master import SaltMaster
 from saltfactories.manager import FactoriesManager
 
+from metalk8s_expand.cluster.config.node_entry import NODE_KEYS
+from metalk8s_expand.cluster.config.settings import KEYS
+from metalk8s_expand.cluster.nodes.spec import SshSpec
 from metalk8s_expand.pillar_guard.isolation import remove_guard
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.salt.pillar import read_declared_pillar
@@ -181,12 +185,8 @@ def test_unindented_section_does_not_override_metalk8s(site: Site, stray: str) -
     assert site.compile() == {**METALK8S, "metalk8s_expand": DECLARED, "site": "paris"}
 
 
-SCHEMA = json.loads((extension.ROOT / "pillar/metalk8s_expand.schema.json").read_text())["$defs"]
-
-
 def test_every_unindented_key_is_reported(site: Site) -> None:
-    node_keys = SCHEMA["node"]["properties"]
-    keys = {*SCHEMA["declaration"]["properties"], *node_keys, *node_keys["ssh"]["properties"]}
+    keys = {*KEYS, *NODE_KEYS, *(field.name for field in dataclasses.fields(SshSpec))}
     nodes = "w-1: {labels: {}}\nw-2: {address: 192.0.2.2}\nw-3: {profile: x, address: y, typo: z}\n"
     for stray in [*(f"{key}:" for key in keys), *nodes.splitlines()]:
         site.write({DECLARATION: f"{VALID}{stray}\n"})

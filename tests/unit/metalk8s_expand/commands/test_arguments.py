@@ -197,14 +197,13 @@ def test_flags() -> None:
     arguments.validate_flags(probe=True, skip_failed=False)
     with pytest.raises(SettingsError) as error:
         arguments.validate_flags(probe="no", skip_failed=0, dry_run=True, preflight=None)
-    assert tuple(map(str, error.value.problems)) == (
-        "probe is 'no': write True or False", "skip_failed is 0: write True or False", "preflight is None: write True or False",
-    )  # fmt: skip
+    found = {problem["path"]: problem["value"] for problem in error.value.as_dict()["problems"]}
+    assert found == {"probe": "no", "skip_failed": 0, "preflight": None}
 
 
 @pytest.mark.parametrize("wrong", ["soon", -1, None, True, float("nan"), float("inf"), 10**400, []])
 def test_seconds(wrong: Any) -> None:
-    with pytest.raises(SettingsError, match="wait_s is "):
+    with pytest.raises(SettingsError, match="wait_s: "):
         arguments.parse_seconds("wait_s", wrong)
     assert arguments.parse_seconds("wait_s", 0.5) == 0.5
 
@@ -224,7 +223,7 @@ def test_all_wrong_arguments_are_named_at_once() -> None:
             lambda: parse_options(ExpandOptions, {"plan": "x", "wait_s": "soon", "probe": "no"}),
         )
     text = str(error.value)
-    for wrong in ("nodes: ", "profiles: ", "max_parallel: ", "plan: ", "wait_s is ", "probe is "):
+    for wrong in ("nodes: ", "profiles: ", "max_parallel: ", "plan: ", "wait_s: ", "probe: "):
         assert text.count(wrong) == 1, text
 
 

@@ -1,7 +1,4 @@
-"""Parse the arguments of runner functions, and select declared nodes by name, glob and profile.
-
-A selection that matches no node is an error.
-"""
+"""Parse the arguments of runner functions, and select declared nodes by name, glob and profile."""
 
 from __future__ import annotations
 
@@ -21,45 +18,24 @@ from metalk8s_expand.platform.messages import (
     join_hints,
     to_problem,
 )
-from metalk8s_expand.platform.parsing.reader import join_names, suggest, suggest_names
+from metalk8s_expand.platform.parsing.reader import Problems, join_names, suggest, try_parse
+from metalk8s_expand.platform.parsing.scalars import Integer
 from metalk8s_expand.platform.remote.redact_logs import REDACTED
 from metalk8s_expand.platform.sanitize import redact_json
 
 # Node or profile names: a comma-separated string, a list, or None for all.
 Names = str | Iterable[str] | None
-# About thirty years.
-MAX_DURATION_S = 1e9
 
+NODE = "node"
 NODES = "nodes"
 PROFILES = "profiles"
-NODE = "node"
-# Names cannot contain these. Newlines and a byte order mark appear when the list comes from a file.
+# About thirty years.
+MAX_DURATION_S = 1e9
+# Newlines and a byte order mark appear when the names come from a file.
 _SEPARATORS = re.compile(r"[,\s\ufeff]+")
-_NODES_SYNTAX = "names, a list or comma separated, each a name or a glob in quotes"
-_PROFILES_SYNTAX = "names of profiles, a list or comma separated"
 _QUOTING_HINT = (
     "write the name in two pairs of quotes, as \"'0012'\": Salt reads 0012 as 12, and on as True"
 )
-# A command may name thousands of nodes. Its description lists only this many.
-MAX_LISTED_NODES = 20
-
-
-def parse_all(*parsers: Callable[[], Any]) -> list[Any]:
-    """Return the result of each parser, or raise one SettingsError with the problems of all."""
-    values = []
-    errors = []
-    for parse in parsers:
-        try:
-            values.append(parse())
-        except SettingsError as error:
-            errors.append(error)
-    if len(errors) == 1:
-        raise errors[0]
-    problems: list[InvalidField | Problem] = []
-    for each in errors:
-        problems.extend(each.problems or [to_problem(each.summary)])
-    reject_arguments(problems, join_hints(dict.fromkeys(each.hint for each in errors)) or None)
-    return values
 
 
 def reject_arguments(problems: Sequence[InvalidField | Problem], hint: Text | None = None) -> None:
@@ -70,76 +46,103 @@ def reject_arguments(problems: Sequence[InvalidField | Problem], hint: Text | No
         )
 
 
+def parse_all(*parsers: Callable[[], Any]) -> list[Any]:
+    """Return the result of each parser, or raise one SettingsError with the problems of all."""
+    values, errors = [], []
+    for parse in parsers:
+        try:
+            values.append(parse())
+        except SettingsError as error:
+            errors.append(error)
+    if len(errors) == 1:
+        raise errors[0]
+    problems: list[InvalidField | Problem] = []
+    for each in errors:
+        problems += each.problems or [to_problem(each.summary)]
+    reject_arguments(problems, join_hints(dict.fromkeys(each.hint for each in errors)) or None)
+    return values
+
+
 def parse_seconds(name: str, value: float) -> float:
     is_number = isinstance(value, (int, float)) and not isinstance(value, bool)
     if not is_number or not 0 <= value <= MAX_DURATION_S:
         hint = "write a number of seconds, 0 or more"
-        raise SettingsError(f"{name} is {value!r}", code="invalid-argument", hint=hint)
+        reject_arguments([InvalidField(name, value, "is not a duration", hint)])
     return value
 
 
 def parse_count(name: str, value: object, maximum: int) -> int:
-    if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value <= maximum:
-        problem = InvalidField(name, value, f"is not a number from 1 to {maximum}")
-        raise SettingsError(INVALID_ARGUMENTS_MESSAGE, code="invalid-argument", problems=[problem])
-    return value
+    problems: Problems = []
+    count: int = try_parse(Integer(1, maximum), value, name, problems)
+    reject_arguments(problems)
+    return count
 
 
 def validate_flags(**flags: object) -> None:
-    """Raise SettingsError unless every keyword argument is a boolean.
-
-    Otherwise a string from the command line, such as a misspelled ``False``, would count as true.
-    """
+    """Reject all but booleans: a misspelled ``False`` is a string, which would count as true."""
     problems = [
-        to_problem(f"{name} is {value!r}: write True or False")
+        InvalidField(name, value, "is not a boolean", "write True or False")
         for name, value in flags.items()
         if not isinstance(value, bool)
     ]
     reject_arguments(problems)
 
 
-def find_unknown_arguments(given: Iterable[str], known: Collection[str]) -> list[InvalidField]:
+def find_unknown_arguments(given: Iterable[str], known: Collection[str]) -> Problems:
+    unknown = (key for key in given if key not in known)
     return [
-        InvalidField(key, key, "is an unknown argument", suggest(key, known))
-        for key in given
-        if key not in known
+        InvalidField(key, key, "is an unknown argument", suggest(key, known)) for key in unknown
     ]
 
 
 @dataclass(frozen=True)
 class Selection:
-    """The arguments ``nodes`` and ``profiles``. If both are given, a node must match both."""
+    """The arguments ``nodes`` and ``profiles``. A node must match each that is not None."""
 
-    # Node names and globs, or None for any node.
+    # Names and globs.
     nodes: tuple[str, ...] | None = None
-    # Profile names, or None for any profile.
     profiles: tuple[str, ...] | None = None
 
     @property
     def single(self) -> str | None:
-        """Return the node name if exactly one was given, with no glob or profile, else None."""
-        if self.profiles is not None or self.nodes is None or len(self.nodes) != 1:
-            return None
-        [name] = self.nodes
-        return None if is_glob(name) else name
+        """Return the name if the selection is nothing but one literal name."""
+        if self.profiles is None and self.nodes and len(self.nodes) == 1:
+            return None if is_glob(self.nodes[0]) else self.nodes[0]
+        return None
 
     def resolve(self, declared: Settings) -> tuple[str, ...] | None:
-        """Return the names of the matching nodes in pillar order, or None if no filter was given.
+        """Return the matching names in pillar order, or None if nothing restricts the selection.
 
-        Raises SettingsError that lists every name, glob and profile that matches no node.
+        A name, glob or profile without a node is an error, and never means "all" or "no work".
         """
-        if self.nodes is None and self.profiles is None:
+        if self == Selection():
             return None
-        problems = [
-            *_find_unmatched_patterns(self.nodes or (), declared),
-            *_find_unused_profiles(self.profiles or (), declared),
-        ]
-        if problems:
-            raise _build_no_match_error(problems)
+        literals = [name for name in self.nodes or () if not is_glob(name)]
+        if problems := self._find_unmatched(declared):
+            raise _build_no_match_error([*declared.find_undeclared(literals), *problems])
+        declared.select_nodes(literals, _suggest_add_node(self.single) if self.single else None)
         names = match_names(self.nodes, declared.nodes)
-        if self.profiles is None:
-            return tuple(names)
-        return _filter_by_profile(names, self.profiles, declared)
+        if self.profiles is not None:
+            names = [name for name in names if declared.nodes[name].profile in self.profiles]
+            if not names:
+                message = "is not the profile of any selected node"
+                given, hint = ",".join(self.profiles), "omit either nodes or profiles"
+                raise _build_no_match_error([InvalidField(PROFILES, given, message, hint)])
+        return tuple(names)
+
+    def _find_unmatched(self, declared: Settings) -> Problems:
+        hint = f"declared: {join_names(declared.nodes)}"
+        problems = [
+            InvalidField(f"{PILLAR}:nodes", glob, "matches no declared node", hint)
+            for glob in filter(is_glob, self.nodes or ())
+            if not fnmatch.filter(declared.nodes, glob)
+        ]
+        used = dict.fromkeys(node.profile for node in declared.nodes.values() if node.profile)
+        return problems + [
+            InvalidField(PROFILES, name, "is not used by any declared node", suggest(name, used))
+            for name in self.profiles or ()
+            if name not in used
+        ]
 
     def arguments(self) -> dict[str, str]:
         """Return the runner arguments that give this selection, such as ``{"nodes": "a,b"}``."""
@@ -147,161 +150,84 @@ class Selection:
         return {key: ",".join(names) for key, names in arguments.items() if names is not None}
 
     def __str__(self) -> str:
-        nodes = self.nodes or ()
-        words = list(nodes[:MAX_LISTED_NODES])
-        if len(nodes) > MAX_LISTED_NODES:
-            words.append(f"{len(nodes) - MAX_LISTED_NODES} more")
-        words += [f"profile {profile}" for profile in self.profiles or ()]
-        return ", ".join(words) or "all declared nodes"
+        parts = [join_names(self.nodes)] if self.nodes else []
+        parts += [f"profile {profile}" for profile in self.profiles or ()]
+        return ", ".join(parts) or "all declared nodes"
+
+
+def _suggest_add_node(name: str) -> Hint:
+    command = build_command("add_node", name, profile="PROFILE", address="ADDRESS")
+    return Hint("if the name is right, declare the node, or run: ", command)
+
+
+def _build_no_match_error(problems: Problems) -> SettingsError:
+    patterns = [str(problem.value) for problem in problems if problem.path != PROFILES]
+    node = join_names(patterns) if patterns else None
+    message = "the selection matches no declared node"
+    return SettingsError(message, code="no-matching-node", node=node, problems=problems)
 
 
 def parse_selection(nodes: object = None, profiles: object = None) -> Selection:
-    problems: list[InvalidField] = []
-    node_names = split_names(NODES, nodes, _NODES_SYNTAX, problems)
-    profile_names = split_names(PROFILES, profiles, _PROFILES_SYNTAX, problems)
+    problems: Problems = []
+    syntax = "as a list or comma separated, or omit it to select all"
+    patterns = split_names(NODES, nodes, f"names, or globs in quotes, {syntax}", problems)
+    names = split_names(PROFILES, profiles, f"names of profiles {syntax}", problems)
     reject_arguments(problems)
-    if profile_names:
-        # Profile names are always lowercase.
-        profile_names = tuple(dict.fromkeys(name.lower() for name in profile_names))
-    return Selection(node_names, profile_names)
+    return Selection(patterns, names and tuple(dict.fromkeys(map(str.lower, names))))
 
 
-def select_single_node(node: object, key: str = NODE) -> Selection:
-    """Parse the argument ``key``. Raises SettingsError unless it is exactly one literal name."""
-    problems: list[InvalidField] = []
-    names = split_names(key, [node], "the name of one node", problems) or ()
-    if not problems and (len(names) != 1 or is_glob(names[0])):
-        hint = "write the name of one node; expand takes several names, and globs"
-        problems.append(InvalidField(key, node, "is not one name", hint))
-    reject_arguments(problems)
-    return Selection(names)
-
-
-def parse_node_name(node: object, key: str = NODE) -> str:
-    return str(select_single_node(node, key).single)
-
-
-def parse_node_names(node: object, limit: int) -> tuple[str, ...]:
-    """Return the ``node`` argument as up to ``limit`` literal names, or raise SettingsError."""
-    problems: list[InvalidField] = []
-    syntax = "one name, or several as a list or comma separated"
-    names = split_names(NODE, [None] if node is None else node, syntax, problems) or ()
+def parse_node_names(node: object, limit: int, key: str = NODE) -> tuple[str, ...]:
+    """Return up to ``limit`` literal names. The argument is required, and never means "all"."""
+    problems: Problems = []
+    syntax = "the name of one node" if limit == 1 else f"at most {limit} names, comma separated"
+    names = split_names(key, [node] if node is None or limit == 1 else node, syntax, problems) or ()
     for glob in filter(is_glob, names):
-        problems.append(InvalidField(NODE, glob, "is a glob", f"write {syntax}"))
+        problems.append(InvalidField(key, glob, "is a glob", f"write {syntax}"))
     if len(names) > limit:
-        hint = f"split them into runs of at most {limit} nodes"
-        problems.append(InvalidField(NODE, len(names), "has too many names", hint))
+        problems.append(InvalidField(key, node, "has too many names", f"write {syntax}"))
     reject_arguments(problems)
     return names
 
 
-def is_glob(text: str) -> bool:
-    """Return whether the text is a glob: node names never contain glob characters."""
-    return any(character in text for character in "*?[")
+def parse_node_name(node: object, key: str = NODE) -> str:
+    return parse_node_names(node, 1, key)[0]
+
+
+def select_single_node(node: object) -> Selection:
+    return Selection((parse_node_name(node),))
 
 
 def split_names(
-    key: str, argument: object, syntax: str, problems: list[InvalidField]
+    key: str, argument: object, syntax: str, problems: Problems
 ) -> tuple[str, ...] | None:
     """Split the argument ``key`` into unique names, or return None if it was not given."""
     if argument is None:
         return None
     names: list[str] = []
-    values = argument if isinstance(argument, (list, tuple, set)) else [argument]
-    for value in values:
-        if isinstance(value, (bool, int, float)):
-            # Salt parses ``0012`` as 12, which may be the name of another node.
-            message = "is a number or a boolean to Salt, not a name"
-            problems.append(InvalidField(key, value, message, _QUOTING_HINT))
-        elif not isinstance(value, str) or REDACTED in redact_json(value):
-            # Never split a pasted secret: its pieces could not be recognized and redacted.
-            problems.append(InvalidField(key, value, "is not a name", f"write {syntax}"))
+    for value in argument if isinstance(argument, (list, tuple, set)) else [argument]:
+        # Never split a pasted secret: its pieces could not be recognized and redacted.
+        if isinstance(value, str) and REDACTED not in redact_json(value):
+            names += filter(None, _SEPARATORS.split(value))
         else:
-            names += [name for name in _SEPARATORS.split(value) if name]
+            # A number cannot be turned back into a name: 12 may have been typed as 0012.
+            hint = _QUOTING_HINT if isinstance(value, (int, float)) else f"write {syntax}"
+            problems.append(InvalidField(key, value, "is not a name", hint))
     if not names and not problems:
-        alternative = ", or omit it to select all" if key in (NODES, PROFILES) else ""
-        problems.append(InvalidField(key, argument, "is empty", f"write {syntax}{alternative}"))
+        problems.append(InvalidField(key, argument, "is empty", f"write {syntax}"))
     return tuple(dict.fromkeys(names))
 
 
+def is_glob(text: str) -> bool:
+    return any(character in text for character in "*?[")
+
+
 def match_names(patterns: Sequence[str] | None, names: Iterable[str]) -> list[str]:
-    """Return the names that match any of the patterns, or all names if ``patterns`` is None.
-
-    A command may name thousands of nodes, so literal names are looked up in a set.
-    """
+    """Return the names that match any of the patterns, or all names if ``patterns`` is None."""
+    candidates = list(names)
     if patterns is None:
-        return list(names)
-    exact = frozenset(patterns)
-    globs = [pattern for pattern in patterns if is_glob(pattern)]
-    return [
-        name
-        for name in names
-        if name in exact or any(fnmatch.fnmatchcase(name, glob) for glob in globs)
-    ]
-
-
-def _find_unmatched_patterns(patterns: Sequence[str], declared: Settings) -> list[InvalidField]:
-    path = f"{PILLAR}:nodes"
-    unknown = [name for name in patterns if not is_glob(name) and name not in declared.nodes]
-    hints = suggest_names(unknown, declared.nodes)
-    glob_hint = f"declared: {join_names(declared.nodes)}"
-    problems = []
-    for pattern in patterns:
-        if pattern in hints:
-            problems.append(InvalidField(path, pattern, "is not declared", hints[pattern]))
-        elif is_glob(pattern) and not fnmatch.filter(declared.nodes, pattern):
-            problems.append(InvalidField(path, pattern, "matches no declared node", glob_hint))
-    return problems
-
-
-def _find_unused_profiles(profiles: Sequence[str], declared: Settings) -> list[InvalidField]:
-    used = dict.fromkeys(node.profile for node in declared.nodes.values() if node.profile)
-    problems = []
-    for profile in profiles:
-        if profile in used:
-            continue
-        if profile in declared.defaults.profiles:
-            message = "is not used by any declared node"
-            hint = f"used: {', '.join(used) or 'none'}"
-        else:
-            message = "is an unknown profile"
-            hint = suggest(profile, declared.defaults.profiles)
-        problems.append(InvalidField(PROFILES, profile, message, hint))
-    return problems
-
-
-def _filter_by_profile(
-    names: Sequence[str], profiles: Sequence[str], declared: Settings
-) -> tuple[str, ...]:
-    """Return the nodes that have one of the profiles. Raises SettingsError if none does."""
-    selected = tuple(name for name in names if declared.nodes[name].profile in profiles)
-    if selected:
-        return selected
-    actual = [
-        f"the profile of {name} is {declared.nodes[name].profile or 'not set'}" for name in names
-    ]
-    message = "is not the profile of any selected node"
-    problem = InvalidField(PROFILES, ",".join(profiles), message, join_names(actual, "; "))
-    raise SettingsError("the profiles select no node", code="no-matching-node", problems=[problem])
-
-
-def _build_no_match_error(problems: Sequence[InvalidField]) -> SettingsError:
-    patterns = [str(problem.value) for problem in problems if problem.path != PROFILES]
-    code = "no-matching-node"
-    hint: Text | None = None
-    if len(patterns) < len(problems):
-        message = "the profiles select no node"
-    elif any(map(is_glob, patterns)):
-        message = "the names match no declared node"
-    elif len(patterns) > 1:
-        code = "node-not-declared"
-        message = "the declaration does not list these nodes"
-    else:
-        code = "node-not-declared"
-        message = "the declaration does not list this node"
-        command = build_command("add_node", patterns[0], profile="PROFILE", address="ADDRESS")
-        hint = Hint("if the name is right, declare the node, or run: ", command)
-    if any(str(problem.value).endswith((".yaml", ".yml")) for problem in problems):
-        hint = "put the glob into quotes, otherwise the shell expands it to file names"
-    node = join_names(patterns) if patterns else None
-    return SettingsError(message, code=code, node=node, problems=problems, hint=hint)
+        return candidates
+    # A command may name thousands of nodes, so only globs are compared with every name.
+    matches = set(patterns)
+    for glob in filter(is_glob, patterns):
+        matches.update(fnmatch.filter(candidates, glob))
+    return [name for name in candidates if name in matches]

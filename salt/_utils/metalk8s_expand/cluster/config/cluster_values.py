@@ -8,7 +8,7 @@ describes its cluster in the pillar key ``metalk8s:cluster``.
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -24,14 +24,34 @@ SERVICE = "networks.service"
 PROXIES = {"http": "proxies.http", "https": "proxies.https", "no_proxy": "proxies.no_proxy"}
 CA_MINION = "ca.minion"
 VERSION = "version"
-_NETWORK_KEYS = (CONTROL_PLANE, WORKLOAD_PLANE, WORKLOAD_MTU, POD, SERVICE)
-KEYS = (*_NETWORK_KEYS, *PROXIES.values(), CA_MINION, VERSION)
 
 KIND = "BootstrapConfiguration"
 API_VERSIONS = ("metalk8s.scality.com/v1alpha2", "metalk8s.scality.com/v1alpha3")
 # What MetalK8s uses if the BootstrapConfiguration does not set these.
-DEFAULT_NETWORKS = {POD: "10.233.0.0/16", SERVICE: "10.96.0.0/12"}
-DEFAULT_MTU = "1460"
+_FILE_DEFAULTS = {POD: "10.233.0.0/16", SERVICE: "10.96.0.0/12", WORKLOAD_MTU: "1460"}
+# Where each source has each value.
+_PROXY_PATHS = {key: f"proxies:{name}" for name, key in PROXIES.items()}
+_FILE_PATHS = {
+    CONTROL_PLANE: "networks:controlPlane",
+    WORKLOAD_PLANE: "networks:workloadPlane",
+    WORKLOAD_MTU: "networks:workloadPlane:mtu",
+    POD: "networks:pods",
+    SERVICE: "networks:services",
+    **_PROXY_PATHS,
+    CA_MINION: "ca:minion",
+}
+_PILLAR_PATHS = {
+    CONTROL_PLANE: "networks:control_plane",
+    WORKLOAD_PLANE: "networks:workload_plane",
+    WORKLOAD_MTU: "networks:workload_plane:mtu",
+    POD: "networks:pod",
+    SERVICE: "networks:service",
+    **_PROXY_PATHS,
+    CA_MINION: "metalk8s:ca:minion",
+    VERSION: "metalk8s:cluster_version",
+}
+_DESCRIPTION_PATHS = {POD: "networks:pod", SERVICE: "networks:service", CA_MINION: "bootstrap:name"}
+KEYS = tuple(_PILLAR_PATHS)
 
 
 @dataclass(frozen=True)
@@ -86,123 +106,58 @@ class ClusterConfiguration:
 
 
 def parse_bootstrap_file(document: object, path: str) -> ClusterConfiguration:
-    """Parse a BootstrapConfiguration, v1alpha2 or v1alpha3, that was loaded from ``path``."""
-    if not isinstance(document, Mapping) or document.get("kind") != KIND:
-        return ClusterConfiguration.from_problem(f"{path} is not a {KIND}, so it is ignored")
-    version = document.get("apiVersion")
-    if version not in API_VERSIONS:
-        supported = " and ".join(API_VERSIONS)
-        return ClusterConfiguration.from_problem(
-            f"{path} has the apiVersion {sanitize(version)}, but only {supported} are supported"
-        )
-    reader = _SourceReader(path)
-    planes = {"controlPlane": CONTROL_PLANE, "workloadPlane": WORKLOAD_PLANE}
-    reader.read_networks(document, {**planes, "pods": POD, "services": SERVICE})
-    default_source = f"{path}, where MetalK8s's default applies"
-    for key, cidr in DEFAULT_NETWORKS.items():
-        reader.values.setdefault(key, SourcedValue((cidr,), default_source))
-    if not reader.read_mtu(document, "workloadPlane"):
-        reader.values[WORKLOAD_MTU] = SourcedValue((DEFAULT_MTU,), default_source)
-    reader.read_proxies(document)
-    reader.read_string(CA_MINION, reader.get_mapping(document, "ca").get("minion"))
-    return reader.build()
+    header = as_mapping(document)
+    if header.get("kind") != KIND or header.get("apiVersion") not in API_VERSIONS:
+        message = f"{path} is not a {KIND} of {' or '.join(API_VERSIONS)}, so it is ignored"
+        return ClusterConfiguration.from_problem(message)
+    defaults = {
+        key: SourcedValue((value,), f"{path}, where MetalK8s's default applies")
+        for key, value in _FILE_DEFAULTS.items()
+        if _look_up(document, _FILE_PATHS[key]) is None
+    }
+    return _read_values(document, _FILE_PATHS, path).with_fallback(ClusterConfiguration(defaults))
 
 
 def parse_pillar(pillar: Mapping[str, Any], minion: str) -> ClusterConfiguration:
-    """Parse the configuration that MetalK8s's external pillar provides to a minion."""
-    reader = _SourceReader(f"the pillar of {minion}")
-    planes = {"control_plane": CONTROL_PLANE, "workload_plane": WORKLOAD_PLANE}
-    reader.read_networks(pillar, {**planes, "pod": POD, "service": SERVICE})
-    reader.read_mtu(pillar, "workload_plane")
-    reader.read_proxies(pillar)
-    metalk8s = reader.get_mapping(pillar, "metalk8s")
-    reader.read_string(CA_MINION, reader.get_mapping(metalk8s, "ca").get("minion"))
-    reader.read_string(VERSION, metalk8s.get("cluster_version"))
-    return reader.build()
+    return _read_values(pillar, _PILLAR_PATHS, f"the pillar of {minion}")
 
 
 def parse_description(cluster: Mapping[str, Any], minion: str) -> ClusterConfiguration:
-    """Parse ``metalk8s:cluster``, which describes the cluster on a master without MetalK8s."""
-    reader = _SourceReader(f"metalk8s:cluster in the pillar of {minion}")
-    reader.read_networks(cluster, {"pod": POD, "service": SERVICE})
-    reader.read_string(CA_MINION, reader.get_mapping(cluster, "bootstrap").get("name"))
-    return reader.build()
+    return _read_values(cluster, _DESCRIPTION_PATHS, f"metalk8s:cluster in the pillar of {minion}")
 
 
-class _SourceReader:
-    """Collects the values of one file or pillar. A malformed one is only a problem."""
+def _look_up(value: object, path: str) -> object:
+    for name in path.split(":"):
+        value = as_mapping(value).get(name)
+    # v1alpha3 has a network's addresses under this key, and v1alpha2 has them in its place.
+    if path.startswith("networks:") and isinstance(value, Mapping):
+        return value.get("cidr")
+    return value
 
-    def __init__(self, source: str) -> None:
-        self.source = source
-        self.values: dict[str, SourcedValue] = {}
-        self.problems: list[Problem] = []
 
-    def build(self) -> ClusterConfiguration:
-        return ClusterConfiguration(self.values, tuple(self.problems))
-
-    def get_mapping(self, parent: Mapping[str, Any], key: str) -> Mapping[str, Any]:
-        value = parent.get(key)
-        if isinstance(value, Mapping):
-            return value
-        if value is not None:
-            self._add_problem(key, value, "a mapping")
-        return {}
-
-    def read_networks(self, document: Mapping[str, Any], keys: Mapping[str, str]) -> None:
-        """Read each network in ``keys``: a CIDR, a list, or either of them under ``cidr``."""
-        networks = self.get_mapping(document, "networks")
-        for name, key in keys.items():
-            cidrs = networks.get(name)
-            if isinstance(cidrs, Mapping):
-                cidrs = cidrs.get("cidr")
-            self._read(key, f"networks:{name}", cidrs, _parse_cidr)
-
-    def read_mtu(self, document: Mapping[str, Any], name: str) -> bool:
-        """Store the workload network's MTU, ``networks:NAME:mtu``. Return whether it is set."""
-        mtu = as_mapping(as_mapping(document.get("networks")).get(name)).get("mtu")
-        self._read(WORKLOAD_MTU, f"networks:{name}:mtu", mtu, _parse_mtu)
-        return mtu is not None
-
-    def read_proxies(self, document: Mapping[str, Any]) -> None:
-        proxies = self.get_mapping(document, "proxies")
-        for name, key in PROXIES.items():
-            self._read(key, f"proxies:{name}", proxies.get(name), _parse_string)
-
-    def read_string(self, key: str, value: object) -> None:
-        self._read(key, key, value, _parse_string)
-
-    def _read(self, key: str, path: str, value: object, parse: Callable[[object], str]) -> None:
-        """Store a value or a list under ``key``. A ValueError of ``parse`` says what it expects."""
+def _read_values(document: object, paths: Mapping[str, str], source: str) -> ClusterConfiguration:
+    """The operator may be unable to change these sources, so a malformed value is no error."""
+    values, problems = {}, []
+    for key, path in paths.items():
+        value = _look_up(document, path)
         if value is None:
-            return
-        elements: Sequence[object] = value if isinstance(value, (list, tuple)) else (value,)
+            continue
+        items = value if isinstance(value, (list, tuple)) else [value]
         try:
-            parsed = tuple(dict.fromkeys(map(parse, elements)))
-        except ValueError as error:
-            self._add_problem(path, value, str(error))
-            return
-        if parsed:
-            self.values[key] = SourcedValue(parsed, self.source)
-
-    def _add_problem(self, path: str, value: object, expected: str) -> None:
-        actual = sanitize(value)
-        self.problems.append(to_problem(f"{path} in {self.source} is {actual}, and not {expected}"))
+            if parsed := tuple(dict.fromkeys(_parse_item(key, item) for item in items)):
+                values[key] = SourcedValue(parsed, source)
+        except ValueError:
+            problems.append(to_problem(f"{path} in {source} is invalid: {sanitize(value)}"))
+    return ClusterConfiguration(values, tuple(problems))
 
 
-def _parse_cidr(value: object) -> str:
-    try:
-        return str(ipaddress.ip_network(_parse_string(value), strict=False))
-    except ValueError:
-        raise ValueError("a network such as 10.0.0.0/24") from None
-
-
-def _parse_mtu(value: object) -> str:
-    if not isinstance(value, int) or not 68 <= value <= 65_536:
-        raise ValueError("a number of bytes such as 1500")
-    return str(value)
-
-
-def _parse_string(value: object) -> str:
-    if not isinstance(value, str) or not value.strip():
-        raise ValueError("a string")
-    return sanitize(value.strip())
+def _parse_item(key: str, item: object) -> str:
+    if key == WORKLOAD_MTU:
+        if isinstance(item, int) and 68 <= item <= 65_536:
+            return str(item)
+    elif isinstance(item, str) and item.strip():
+        # The URL of a proxy may contain a password.
+        text = sanitize(item.strip())
+        is_network = key.startswith("networks.")
+        return str(ipaddress.ip_network(text, strict=False)) if is_network else text
+    raise ValueError(key)

@@ -1,11 +1,11 @@
-"""Parse the ``nodes``, ``profiles`` and ``defaults`` of the pillar key ``metalk8s_expand``."""
+"""The keys of nodes, profiles and defaults, and how a node inherits from the other two."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
-from metalk8s_expand.cluster.config.preflight import CHECK_NAMES
+from metalk8s_expand.cluster.config.preflight import CHECK_LIST
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.manifest import (
     EXCLUDE_DISRUPTION_LABEL,
@@ -16,10 +16,9 @@ from metalk8s_expand.cluster.nodes.roles import PROFILES, Profile, Taint
 from metalk8s_expand.cluster.nodes.spec import DEFAULT_KEY_DIRECTORY, KEY_NAME, NodeSpec, SshSpec
 from metalk8s_expand.cluster.nodes.ssh_annotations import ROSTER_KEYS
 from metalk8s_expand.platform.parsing import scalars
-from metalk8s_expand.platform.parsing.reader import Reader, suggest
+from metalk8s_expand.platform.parsing.reader import Entries, Key, ListOf, OneOf, Problems, Section
+from metalk8s_expand.platform.parsing.scalars import Except
 
-# The keys that ``parse_node`` reads.
-NODE_KEYS = ("address", "labels", "preflight", "profile", "roles", "ssh", "taints", "version")
 # The kubelet or this project sets these labels and would overwrite a value from the pillar.
 RESERVED_LABELS = (
     VERSION_LABEL,
@@ -31,227 +30,204 @@ RESERVED_LABELS = (
 )
 # Kubernetes' controllers set these taints from Node conditions.
 RESERVED_TAINT_PREFIX = "node.kubernetes.io/"
+_BOOTSTRAP_LABEL = roles.format_label_key(roles.BOOTSTRAP)
 
 
-def _build_name_parser(kind: str, names: Iterable[str]) -> scalars.Parser:
-    """Return a parser that accepts one of these names. ``kind`` is "role" or "profile"."""
-    choices = list(names)
-
-    def parse(value: object) -> str:
-        if scalars.find_word(value, [roles.BOOTSTRAP]):
-            raise scalars.InvalidValueError(
-                f"is the bootstrap node's {kind}", "remove it: the bootstrap node already exists"
-            )
-        name = scalars.find_word(value, choices)
-        if name is None:
-            raise scalars.InvalidValueError(f"is an unknown {kind}", suggest(value, choices))
-        return name
-
-    return parse
+def _match_any(names: Iterable[str]) -> str:
+    return "|".join(names).replace(".", r"\.")
 
 
-_parse_role = _build_name_parser("role", roles.DECLARABLE)
+def _except_bootstrap(parser: scalars.Parser) -> Except:
+    return Except(parser, "[Bb]ootstrap", "do not declare the bootstrap node, which already exists")
 
 
-def _parse_check_name(value: object) -> str:
-    name = scalars.find_word(value, CHECK_NAMES)
-    if name is None:
-        raise scalars.InvalidValueError("is an unknown check", suggest(value, CHECK_NAMES))
-    return name
+ROLE = _except_bootstrap(OneOf(roles.DECLARABLE))
+TAINT_KEYS = {
+    "key": Key(
+        Except(
+            scalars.label_key,
+            f"{_match_any([RESERVED_TAINT_PREFIX])}.*|{_match_any([_BOOTSTRAP_LABEL])}",
+            "use a key that does not belong to Kubernetes or the bootstrap node",
+        ),
+        if_missing="write a role's name, or a mapping of key, effect and value",
+    ),
+    "effect": Key(OneOf(roles.EFFECTS), default=roles.NO_SCHEDULE),
+    "value": Key(scalars.label_value, default=""),
+}
 
 
-def _parse_taint(value: object) -> Taint:
-    """Parse a role's name, or a mapping of key, effect and value, into a taint."""
+def parse_taint(value: object) -> Taint:
     if isinstance(value, str):
-        return Taint(roles.format_label_key(_parse_role(value)))
-    if isinstance(value, Mapping):
-        value = {key: given for key, given in value.items() if given is not None}
-    if (
-        not isinstance(value, Mapping)
-        or "key" not in value
-        or not set(value) <= {"key", "effect", "value"}
-    ):
-        raise scalars.InvalidValueError(
-            "is not a taint", "write a role's name, or a mapping of key, effect and value"
-        )
-    key = scalars.label_key(value["key"])
-    effect = scalars.find_word(value.get("effect", roles.NO_SCHEDULE), roles.EFFECTS)
-    if key.startswith(RESERVED_TAINT_PREFIX) or key == roles.format_label_key(roles.BOOTSTRAP):
-        raise scalars.InvalidValueError(
-            "is reserved for Kubernetes or the bootstrap node", "use another key"
-        )
-    if effect is None:
-        raise scalars.InvalidValueError(
-            "has an unknown effect", f"write one of {', '.join(roles.EFFECTS)}"
-        )
-    return Taint(key, effect, scalars.label_value(value.get("value", "")))
+        return Taint(roles.format_label_key(ROLE(value)))
+    problems: Problems = []
+    taint = Section(TAINT_KEYS, value, "taint", problems)
+    if problems:
+        causes = ", and ".join(f"{problem.path} {problem.message}" for problem in problems[:3])
+        raise scalars.InvalidValueError(f"is invalid, because {causes}", str(problems[0].hint))
+    return Taint(**taint.values)
 
 
-def _parse_custom_label_key(value: object) -> str:
-    key = scalars.label_key(value)
-    if key in roles.format_label_keys((roles.BOOTSTRAP, *roles.INTERNAL)):
-        raise scalars.InvalidValueError(
-            "is the label of a role that MetalK8s assigns itself", "remove it"
-        )
-    if roles.is_core_role_key(key):
-        raise scalars.InvalidValueError(
-            "is a role label", "add the role to roles, or use a profile"
-        )
-    if key in RESERVED_LABELS:
-        raise scalars.InvalidValueError(
-            "is a label that the expansion sets", "remove it; set the version with the key version"
-        )
-    return key
-
-
-def _parse_custom_profile_name(value: object) -> str:
-    if value == roles.BOOTSTRAP or value in PROFILES:
-        raise scalars.InvalidValueError("is the name of a built-in profile", "choose another name")
-    return scalars.node_name(value)
+_ROLES = ListOf(ROLE, may_be_empty=False)
+_TAINTS = ListOf(parse_taint, identify=lambda taint: (taint.key, taint.effect))
+_LABEL_KEY = Except(
+    scalars.label_key,
+    _match_any([*roles.format_label_keys(roles.CORE + roles.INTERNAL), *RESERVED_LABELS]),
+    "remove the label; the keys roles, profile and version set those that you may choose",
+)
+_LABELS = Entries(_LABEL_KEY, Key(scalars.label_value, default=""))
+# Which profiles exist is only known once the whole declaration has been read.
+_PROFILE = _except_bootstrap(scalars.text)
+_LOGIN_KEYS = {
+    "port": Key(scalars.port, "SSH port.", SshSpec.port),
+    "user": Key(scalars.user, "Account to log in as.", SshSpec.user),
+    "key_path": Key(scalars.absolute_path, "Path of the private key, inside `key_directory`."),
+    "sudo": Key(scalars.boolean, "Whether commands need sudo.", SshSpec.sudo),
+}
+DEFAULTS_KEYS = {
+    "profile": Key(_PROFILE, "Profile for nodes that set neither `profile` nor `roles`."),
+    "version": Key(
+        scalars.version,
+        "MetalK8s version for nodes that do not set one, in quotes. Defaults to the cluster's"
+        " version.",
+    ),
+    "ssh": Key(
+        _LOGIN_KEYS,
+        f"How the master logs in to a host. The key defaults to `{KEY_NAME}` in `key_directory`.",
+    ),
+}
+_PROFILE_KEYS = {
+    "roles": Key(
+        _ROLES,
+        "Roles of the profile's nodes. In the standalone deployment, `master` requires `etcd`.",
+        if_missing=f"write at least one of {', '.join(roles.DECLARABLE)}",
+    ),
+    "taints": Key(
+        _TAINTS,
+        "Taints of the profile's nodes. Each is a role name (for its NoSchedule taint), or a"
+        " mapping of `key`, `effect` and `value`. The effect defaults to NoSchedule. Keys under"
+        f" `{RESERVED_TAINT_PREFIX}` are reserved for Kubernetes.",
+    ),
+    "labels": Key(_LABELS, "Additional labels for the profile's nodes."),
+}
+CUSTOM_PROFILES = Entries(
+    Except(scalars.node_name, _match_any([roles.BOOTSTRAP, *PROFILES]), "choose another name"),
+    Key(_PROFILE_KEYS),
+)
+_SSH_KEYS = {
+    "host": Key(scalars.host, "IP address or DNS name. Defaults to `address`."),
+    **{name: replace(key, default=None) for name, key in _LOGIN_KEYS.items()},
+    "host_key": Key(
+        scalars.host_key,
+        "The line in one of the host's `/etc/ssh/ssh_host_*_key.pub`. If set, no other key is"
+        " accepted from the host, regardless of `known_hosts`. It is also stored in an annotation"
+        " on the Node.",
+    ),
+}
+_SKIP = Key(CHECK_LIST, "Names of checks to skip on this node, in addition to `preflight:skip`.")
+NODE_KEYS = {
+    "profile": Key(_PROFILE, "A built-in or custom profile. Defaults to `defaults:profile`."),
+    "roles": Key(
+        _ROLES,
+        "The node's roles. Cannot be combined with `profile`. In the standalone deployment,"
+        " `master` requires `etcd`.",
+    ),
+    "taints": Key(_TAINTS, "The node's taints. Requires `roles`."),
+    "address": Key(
+        scalars.address,
+        "The host's control-plane IP address, IPv4 or IPv6. It must be unique, outside the Pod and"
+        " Service networks, and of their IP family. Different spellings of an IPv6 address count as"
+        " the same address.",
+        if_missing="write the node's control-plane IP",
+    ),
+    "version": Key(
+        scalars.version, "The node's MetalK8s version, in quotes. Defaults to `defaults:version`."
+    ),
+    "labels": Key(
+        _LABELS,
+        "Additional labels. The labels of MetalK8s's own roles and those that registration sets are"
+        " rejected.",
+    ),
+    "ssh": Key(
+        _SSH_KEYS, "How the master logs in to this host. Omitted keys come from `defaults:ssh`."
+    ),
+    "preflight": Key({"skip": _SKIP}, "Preflight options for this host."),
+}
 
 
 @dataclass(frozen=True)
 class NodeDefaults:
-    """The settings that node entries inherit or refer to: profiles, version and SSH options."""
+    """What node entries inherit or refer to."""
 
     # The built-in and custom profiles, by name.
     profiles: Mapping[str, Profile] = field(default_factory=lambda: PROFILES)
-    # The directory that must contain all SSH private keys.
     key_directory: str = DEFAULT_KEY_DIRECTORY
-    # The profile of nodes that set neither a profile nor roles.
     profile: str | None = None
-    # The version of nodes that do not set one.
     version: str | None = None
-    # The default SSH options. The host is always empty.
+    # Its host is always empty.
     ssh: SshSpec = field(default_factory=lambda: SshSpec(""))
     # The fields of ``ssh`` that the declaration does not set.
     omitted_ssh: frozenset[str] = frozenset(ROSTER_KEYS)
 
 
-def parse_defaults(reader: Reader) -> NodeDefaults:
-    """Parse the top-level keys ``key_directory``, ``profiles`` and ``defaults``."""
-    key_directory = reader.take("key_directory", scalars.absolute_path, DEFAULT_KEY_DIRECTORY)
-    profiles = {**PROFILES, **_parse_custom_profiles(reader.section("profiles"))}
-    section = reader.section("defaults")
-    profile = section.take("profile", _build_name_parser("profile", profiles), None)
-    version = section.take("version", scalars.version, None)
-    built_in_ssh = SshSpec("", key_path=f"{key_directory}/{KEY_NAME}")
-    ssh_section = section.section("ssh")
-    ssh = _parse_ssh(ssh_section, built_in_ssh, key_directory)
-    omitted_ssh = frozenset(key for key in ROSTER_KEYS if key not in ssh_section)
-    section.finish()
-    return NodeDefaults(profiles, key_directory, profile, version, ssh, omitted_ssh)
+def build_defaults(
+    section: Section, custom_profiles: Mapping[str, Section], key_directory: str
+) -> NodeDefaults:
+    profiles = dict(PROFILES)
+    for name, entry in custom_profiles.items():
+        profiles[name] = Profile(name, **entry.values)
+    built_in = SshSpec("", key_path=f"{key_directory}/{KEY_NAME}")
+    return NodeDefaults(
+        profiles,
+        key_directory,
+        profile=section.narrow("profile", OneOf(tuple(profiles))),
+        version=section["version"],
+        ssh=_inherit_ssh(section["ssh"], built_in, key_directory, host=""),
+        omitted_ssh=frozenset(ROSTER_KEYS).difference(section["ssh"].given),
+    )
 
 
-def _parse_custom_profiles(reader: Reader) -> dict[str, Profile]:
-    profiles = {}
-    for name in reader.keys(_parse_custom_profile_name):
-        entry = reader.section(name)
-        labels = _parse_labels(entry.section("labels"))
-        profile_roles = _parse_roles(entry, required=True)
-        profiles[name] = Profile(name, profile_roles, _parse_taints(entry), labels)
-        entry.finish()
-    return profiles
-
-
-def parse_node(
-    reader: Reader, name: str, defaults: NodeDefaults
-) -> tuple[NodeSpec, tuple[str, ...]]:
-    """Parse one node entry. Return the node and the preflight checks that it skips.
-
-    The version is empty if neither the entry nor the defaults set one. If the reader has recorded
-    problems, the node is incomplete and must not be used.
-    """
-    profile = _resolve_profile(reader, defaults)
-    if "address" not in reader:
-        reader.reject("address", "is missing", "write the node's control-plane IP")
-    address = reader.take("address", scalars.address, "")
-    version = reader.take("version", scalars.version, defaults.version)
-    labels = {**profile.labels, **_parse_labels(reader.section("labels"))}
-    ssh_section = reader.section("ssh")
-    host = ssh_section.take("host", scalars.host, address)
-    host_key = ssh_section.take("host_key", scalars.host_key, None)
-    ssh = _parse_ssh(ssh_section, defaults.ssh, defaults.key_directory, host, host_key)
-    preflight = reader.section("preflight")
-    skip = parse_skipped_checks(preflight)
-    preflight.finish()
-    reader.finish()
-    node = NodeSpec(
+def build_node(name: str, entry: Section, defaults: NodeDefaults) -> NodeSpec:
+    """If the entry has problems, the node is incomplete and must not be used."""
+    profile = _choose_profile(entry, defaults)
+    address = entry["address"] or ""
+    version = entry["version"] or defaults.version or ""
+    return NodeSpec(
         name,
-        version or "",
+        version,
         profile.roles,
         profile.taints,
-        labels,
-        ssh,
-        address,
-        profile.name or None,
-        omitted_ssh=frozenset(key for key in defaults.omitted_ssh if key not in ssh_section),
+        labels={**profile.labels, **entry["labels"]},
+        ssh=_inherit_ssh(entry["ssh"], defaults.ssh, defaults.key_directory, host=address),
+        address=address,
+        profile=profile.name or None,
+        omitted_ssh=defaults.omitted_ssh.difference(entry["ssh"].given),
         is_version_pinned=bool(version),
     )
-    return node, skip
 
 
-def parse_skipped_checks(preflight: Reader) -> tuple[str, ...]:
-    return preflight.take_list("skip", _parse_check_name)
-
-
-def _resolve_profile(reader: Reader, defaults: NodeDefaults) -> Profile:
+def _choose_profile(entry: Section, defaults: NodeDefaults) -> Profile:
     """An entry that sets ``roles`` and ``taints`` itself gets a profile with an empty name."""
-    inline_roles = _parse_roles(reader, required="roles" in reader)
-    inline_profile = Profile("", inline_roles, _parse_taints(reader))
-    name = reader.take("profile", _build_name_parser("profile", defaults.profiles), None)
-    if "roles" in reader or "taints" in reader:
-        if "profile" in reader:
+    name = entry.narrow("profile", OneOf(tuple(defaults.profiles))) or defaults.profile
+    if "roles" in entry.given or "taints" in entry.given:
+        if "profile" in entry.given:
             hint = "set either profile, or roles and taints"
-            reader.reject("profile", "is set together with roles or taints", hint)
-        if "roles" not in reader:
-            reader.reject("roles", "is missing", "set the roles of the node, too")
-        return inline_profile
-    name = name or defaults.profile
-    if name:
+            entry.reject("profile", "is set together with roles or taints", hint)
+        if "roles" not in entry.given:
+            entry.reject("roles", "is missing", "set the roles of the node, too")
+    elif name:
         return defaults.profiles[name]
-    # An invalid profile name has already been reported.
-    if "profile" not in reader:
+    elif "profile" not in entry.given:
         hint = f"write one of {', '.join(defaults.profiles)}, or roles and taints"
-        reader.reject("profile", "is missing", hint)
-    return inline_profile
+        entry.reject("profile", "is missing", hint)
+    return Profile("", entry["roles"], entry["taints"])
 
 
-def _parse_roles(reader: Reader, required: bool) -> tuple[str, ...]:
-    node_roles = reader.take_list("roles", _parse_role)
-    if required and reader["roles"] in (None, [], ()):
-        core_roles = [role for role in roles.DECLARABLE if role in roles.CORE]
-        reader.reject("roles", "is empty", f"write at least one of {', '.join(core_roles)}")
-    return node_roles
-
-
-def _parse_taints(reader: Reader) -> tuple[Taint, ...]:
-    taints = reader.take_list("taints", _parse_taint)
-    identities = [(taint.key, taint.effect) for taint in taints]
-    path = reader.get_path("taints")
-    for key, effect in {identity for identity in identities if identities.count(identity) > 1}:
-        reader.add_problem(path, f"{key}:{effect}", "appears twice", "keep one of them")
-    return taints
-
-
-def _parse_labels(reader: Reader) -> dict[str, str]:
-    return {
-        key: reader.take(key, scalars.label_value, "")
-        for key in reader.keys(_parse_custom_label_key)
-    }
-
-
-def _parse_ssh(
-    reader: Reader, base: SshSpec, key_directory: str, host: str = "", host_key: str | None = None
-) -> SshSpec:
-    """Parse an ``ssh`` section. Options that it omits are taken from ``base``."""
-    ssh = SshSpec(
-        host,
-        reader.take("port", scalars.port, base.port),
-        reader.take("user", scalars.user, base.user),
-        reader.take("key_path", scalars.key_path(key_directory), base.key_path),
-        reader.take("sudo", scalars.boolean, base.sudo),
-        host_key,
-    )
-    reader.finish()
-    return ssh
+def _inherit_ssh(section: Section, base: SshSpec, key_directory: str, host: str) -> SshSpec:
+    values = {**vars(base), "host": host}
+    for name in section.given.keys() & section.values.keys():
+        value = section[name]
+        if name == "key_path":
+            value = section.narrow(name, scalars.key_path(key_directory))
+        if value is not None:
+            values[name] = value
+    return SshSpec(**values)

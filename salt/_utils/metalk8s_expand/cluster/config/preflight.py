@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from typing import Any
 
-from metalk8s_expand.cluster.nodes.roles import DECLARABLE, ETCD, INFRA, MASTER, NODE, REGISTRY
+from metalk8s_expand.cluster.nodes.roles import DECLARABLE, ETCD, MASTER
 from metalk8s_expand.platform.enums import StrEnum
-from metalk8s_expand.platform.parsing import scalars
-from metalk8s_expand.platform.parsing.reader import Reader
+from metalk8s_expand.platform.parsing.reader import Key, ListOf, OneOf, Section, list_keys, setting
+from metalk8s_expand.platform.parsing.scalars import Integer
 
-MAX_SIZE = 1_000_000_000
+_SIZE = Integer(0, 1_000_000_000)
 
 
 class CheckName(StrEnum):
@@ -69,137 +69,92 @@ class CheckName(StrEnum):
 
 
 CHECK_NAMES = tuple(name.value for name in CheckName)
+CHECK_LIST = ListOf(OneOf(CHECK_NAMES))
 
 
-def _define_threshold(default: int, minimum: int, maximum: int, description: str) -> int:
-    """Return a field with a range, and a description for the generated documentation."""
-    return field(
-        default=default, metadata={"range": (minimum, maximum), "description": description}
-    )
-
-
-def _define_role_threshold(
-    defaults: Mapping[str, int], minimum: int, maximum: int, description: str
-) -> Mapping[str, int]:
-    """A node with several roles must meet the largest of their numbers."""
-    return field(
-        default_factory=lambda: dict(defaults),
-        metadata={"range": (minimum, maximum), "description": description},
-    )
+def _set_by_role(default: int, higher: Mapping[str, int], limits: Integer, description: str) -> Any:
+    defaults = {role: higher.get(role, default) for role in DECLARABLE}
+    keys = {role: Key(limits, default=number) for role, number in defaults.items()}
+    return field(default_factory=defaults.copy, metadata={Key: Key(keys, description)})
 
 
 @dataclass(frozen=True)
 class Thresholds:
-    """The limits for the preflight checks of a host, from ``preflight:thresholds`` in the pillar.
+    """The limits for the preflight checks of a host. Each name ends with its unit."""
 
-    Each name ends with its unit. ``docs/generate.py`` copies the fields into the JSON schema, the
-    example pillar and the reference documentation.
-    """
-
-    clock_skew_s: int = _define_threshold(
+    clock_skew_s: int = setting(
         5,
-        1,
-        3_600,
+        Integer(1, 3_600),
         "Maximum seconds by which a host's clock may differ from the master's, and from the median"
         " of all hosts.",
     )
-    cpus: Mapping[str, int] = _define_role_threshold(
-        {MASTER: 2, ETCD: 2, INFRA: 1, NODE: 1, REGISTRY: 1}, 1, 4_096, "Minimum CPUs, by role."
+    cpus: Mapping[str, int] = _set_by_role(
+        1, {MASTER: 2, ETCD: 2}, Integer(1, 4_096), "Minimum CPUs, by role."
     )
-    memory_mb: Mapping[str, int] = _define_role_threshold(
-        {MASTER: 1_700, ETCD: 900, INFRA: 900, NODE: 900, REGISTRY: 900},
-        0,
-        MAX_SIZE,
-        "Minimum memory in megabytes, by role.",
+    memory_mb: Mapping[str, int] = _set_by_role(
+        900, {MASTER: 1_700}, _SIZE, "Minimum memory in megabytes, by role."
     )
-    disk_mb: Mapping[str, int] = _define_role_threshold(
-        dict.fromkeys(DECLARABLE, 5_000),
-        0,
-        MAX_SIZE,
-        "Minimum free space in megabytes for images, Pods and etcd data, by role.",
+    disk_mb: Mapping[str, int] = _set_by_role(
+        5_000, {}, _SIZE, "Minimum free space in megabytes for images, Pods and etcd data, by role."
     )
-    disk_inodes: int = _define_threshold(
-        50_000, 0, MAX_SIZE, "Minimum free inodes, on file systems that report them."
+    disk_inodes: int = setting(
+        50_000, _SIZE, "Minimum free inodes, on file systems that report them."
     )
-    fsync_warning_ms: int = _define_threshold(
+    fsync_warning_ms: int = setting(
         10,
-        1,
-        60_000,
+        Integer(1, 60_000),
         "99th percentile of fsync latency, in milliseconds, above which preflight warns."
         " etcd recommends 10.",
     )
-    fsync_error_ms: int = _define_threshold(
+    fsync_error_ms: int = setting(
         100,
-        1,
-        60_000,
+        Integer(1, 60_000),
         "The same latency above which preflight fails. 100 is etcd's heartbeat interval."
         " Must be at least `fsync_warning_ms`.",
     )
-    connect_timeout_s: int = _define_threshold(
+    connect_timeout_s: int = setting(
         3,
-        1,
-        60,
+        Integer(1, 60),
         "Timeout in seconds for each connection of the checks `dns`, `api`, `artifacts`,"
         " `salt-master` and `etcd-peers`.",
     )
-    etcd_window_s: int = _define_threshold(
+    etcd_window_s: int = setting(
         10,
-        1,
-        60,
+        Integer(1, 60),
         "Seconds that a new etcd host listens for the other members in the check `etcd-inbound`.",
     )
-    probe_timeout_s: int = _define_threshold(
+    probe_timeout_s: int = setting(
         20,
-        5,
-        120,
+        Integer(5, 120),
         "Timeout in seconds for the facts of one host. Must exceed `connect_timeout_s` and"
         " `etcd_window_s`.",
     )
 
 
-# The smallest and the largest value that the pillar may set for each number.
-RANGES: Mapping[str, tuple[int, int]] = {
-    threshold.name: threshold.metadata["range"] for threshold in fields(Thresholds)
+THRESHOLD_KEYS = list_keys(Thresholds)
+DESCRIPTIONS = {name: key.description for name, key in THRESHOLD_KEYS.items()}
+_LIMITS: Mapping[str, Any] = {
+    name: key.shape[MASTER].shape if isinstance(key.shape, Mapping) else key.shape
+    for name, key in THRESHOLD_KEYS.items()
 }
-DESCRIPTIONS: Mapping[str, str] = {
-    threshold.name: threshold.metadata["description"] for threshold in fields(Thresholds)
-}
+RANGES = {name: (limits.low, limits.high) for name, limits in _LIMITS.items()}
 
 
-def parse_thresholds(reader: Reader) -> Thresholds:
-    """Parse ``preflight:thresholds``, using the defaults for missing keys."""
-    defaults = Thresholds()
-    values: dict[str, Any] = {}
-    for key, limits in RANGES.items():
-        default = getattr(defaults, key)
-        if isinstance(default, Mapping):
-            section = reader.section(key)
-            values[key] = {
-                role: section.take(role, scalars.integer(*limits), number)
-                for role, number in default.items()
-            }
-            section.finish()
-        else:
-            values[key] = reader.take(key, scalars.integer(*limits), default)
-    reader.finish()
-    thresholds = Thresholds(**values)
-    _validate_consistency(thresholds, reader)
-    return thresholds
-
-
-def _validate_consistency(limits: Thresholds, reader: Reader) -> None:
-    def reject(key: str, message: str, hint: str) -> None:
-        reader.add_problem(reader.get_path(key), getattr(limits, key), message, hint)
-
+def build_thresholds(section: Section) -> Thresholds:
+    values: dict[str, Any] = {
+        name: value.values if isinstance(value, Section) else value
+        for name, value in section.values.items()
+    }
+    limits = Thresholds(**values)
     if limits.fsync_error_ms < limits.fsync_warning_ms:
-        hint = f"write at least {limits.fsync_warning_ms}, the value of fsync_warning_ms"
-        reject("fsync_error_ms", "is smaller than fsync_warning_ms", hint)
-    # The facts script on the host must stop waiting for connections early enough to send
-    # its response within ``probe_timeout_s``.
-    for key in ("connect_timeout_s", "etcd_window_s"):
-        if getattr(limits, key) >= limits.probe_timeout_s:
-            hint = f"write less than {limits.probe_timeout_s}, the value of probe_timeout_s"
-            reject(key, "is not shorter than probe_timeout_s", hint)
+        hint = f"write at least {limits.fsync_warning_ms}"
+        section.reject("fsync_error_ms", "is smaller than fsync_warning_ms", hint)
+    # The facts script must stop waiting for connections early enough to send its response.
+    for name in ("connect_timeout_s", "etcd_window_s"):
+        if section[name] >= limits.probe_timeout_s:
+            hint = f"write less than {limits.probe_timeout_s}"
+            section.reject(name, "is not shorter than probe_timeout_s", hint)
+    return limits
 
 
 def get_largest(by_role: Mapping[str, int], roles: Iterable[str]) -> int:

@@ -1,63 +1,48 @@
-"""Parse the declaration strictly, returning valid settings or reporting all problems."""
+"""The keys of the declaration, and the settings that they give together with the cluster's own."""
 
 from __future__ import annotations
 
-import dataclasses
-import ipaddress
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
-from typing import Any
+from dataclasses import dataclass, field, replace
 
-from metalk8s_expand.cluster.certificates import expiry
 from metalk8s_expand.cluster.certificates.expiry import ExpiryThresholds
-from metalk8s_expand.cluster.config import cluster_values
-from metalk8s_expand.cluster.config import preflight as thresholds
+from metalk8s_expand.cluster.config import cluster_values, node_entry, preflight
 from metalk8s_expand.cluster.config.cluster_values import ClusterConfiguration, SourcedValue
-from metalk8s_expand.cluster.config.node_entry import (
-    NodeDefaults,
-    parse_defaults,
-    parse_node,
-    parse_skipped_checks,
-)
+from metalk8s_expand.cluster.config.node_entry import NODE_KEYS, NodeDefaults
 from metalk8s_expand.cluster.config.preflight import Thresholds
 from metalk8s_expand.cluster.etcd import snapshot_policy
 from metalk8s_expand.cluster.etcd.snapshot_policy import SnapshotSettings
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
+from metalk8s_expand.platform.messages import Text
 from metalk8s_expand.platform.parsing import addresses, scalars
-from metalk8s_expand.platform.parsing.reader import Problems, Reader, suggest
+from metalk8s_expand.platform.parsing.reader import (
+    Entries,
+    Key,
+    OneOf,
+    Problems,
+    Section,
+    join_names,
+    list_keys,
+    setting,
+    suggest_names,
+    try_parse,
+)
+from metalk8s_expand.platform.parsing.scalars import Integer
 
 PILLAR = "metalk8s_expand"
 INVALID_ARGUMENTS_MESSAGE = "the arguments are invalid; nothing was changed"
-
-MISSING_VERSION_HINT = (
-    f"set it here or in {PILLAR}:defaults:version: the cluster reports no version"
-)
-_FIX_HINT = "fix these problems, then run the same command again"
 MAX_PARALLEL_LIMIT = 100
-# Policy for a host without a declared host key: known_hosts must contain the key (known), or SSH
-# adds it there at the first connection (accept-new).
 HOST_KEYS_KNOWN = "known"
 HOST_KEYS_ACCEPT_NEW = "accept-new"
 
-
-# The top-level keys that hold one value. ``Settings`` has their defaults.
-_SCALARS: Mapping[str, Callable[[object], object]] = {
-    "max_parallel": scalars.integer(1, MAX_PARALLEL_LIMIT),
-    "deploy_timeout": scalars.integer(1, 86400),
-    "learner_timeout": scalars.integer(300, 86400),
-    "adjust_deployment": scalars.boolean,
-    "canary": scalars.boolean,
-    "ssh_timeout": scalars.integer(1, 600),
-    "ssh_parallel": scalars.integer(1, 256),
-    "host_keys": scalars.one_of(HOST_KEYS_KNOWN, HOST_KEYS_ACCEPT_NEW),
-    "probe_image": scalars.text,
-}
-
-# For each network: its key in the declaration, its name in messages, and its key in the cluster's
-# configuration.
-NETWORKS = (
+_FIX_HINT = "fix these problems, then run the same command again"
+_VERSION_HINT = f"set it here or in {PILLAR}:defaults:version: the cluster reports no version"
+_PARALLEL = Integer(1, MAX_PARALLEL_LIMIT)
+_DAYS = Integer(0, 3_650)
+# Each network's key in the declaration, name in messages, and key in the cluster's configuration.
+_NETWORKS = (
     ("pod_cidr", "Pod", cluster_values.POD),
     ("service_cidr", "Service", cluster_values.SERVICE),
 )
@@ -65,49 +50,78 @@ NETWORKS = (
 
 @dataclass(frozen=True)
 class Settings:
-    """The parsed declaration: the nodes and options under the pillar key ``metalk8s_expand``.
+    """The parsed declaration. ``KEYS`` describes the fields that are not made by ``setting``."""
 
-    pillar/metalk8s_expand.schema.json describes each key in full.
-    """
-
-    # The nodes by name, in declaration order. Until ``complete_settings`` has run, a node's version
-    # is empty unless the declaration sets one.
+    # In declaration order. Until ``complete_settings`` has run, a node's version may be empty.
     nodes: Mapping[str, NodeSpec] = field(default_factory=dict)
     defaults: NodeDefaults = field(default_factory=NodeDefaults)
-    # How many hosts are prepared, or workers deployed, at a time.
-    max_parallel: int = 10
-    # Seconds allowed for deploying one node.
-    deploy_timeout: int = 1800
-    # Seconds for a new etcd member on MetalK8s to start and receive the database.
-    learner_timeout: int = 300
-    # Whether to skip or replace the states of MetalK8s's deploy_node orchestration that would
-    # disrupt the running cluster.
-    adjust_deployment: bool = True
-    # Whether one node joins alone, as a test of the Pod network, before the remaining new nodes.
-    # This applies when the new nodes outnumber the existing ones.
-    canary: bool = True
-    # Seconds allowed for one SSH connection.
-    ssh_timeout: int = 10
-    # How many hosts are contacted over SSH at a time.
-    ssh_parallel: int = 32
-    # How to treat an unknown SSH host key: HOST_KEYS_KNOWN or HOST_KEYS_ACCEPT_NEW.
-    host_keys: str = HOST_KEYS_KNOWN
+    max_parallel: int = setting(
+        10,
+        _PARALLEL,
+        "How many hosts are prepared, or workers added or removed, at a time. The argument of the"
+        " same name overrides it for one run. One control-plane node can join concurrently. The"
+        " master prepares or deploys at most one node fewer than its `worker_threads`, which means"
+        " 11 with MetalK8s's default of 12. It also needs a CPU core for every 5 nodes, and 200 MB"
+        " of memory for each. A run lowers the value to fit, and `plan` says what to raise.",
+    )
+    deploy_timeout: int = setting(
+        1800, Integer(1, 86400), "Timeout in seconds for deploying one node."
+    )
+    learner_timeout: int = setting(
+        300,
+        Integer(300, 86400),
+        "Timeout in seconds for a new etcd member on MetalK8s to start and receive the database."
+        " The wait is part of the node's deployment.",
+    )
+    adjust_deployment: bool = setting(
+        True,
+        scalars.boolean,
+        "Whether to keep MetalK8s's `deploy_node` from disturbing the cluster. With `false` it runs"
+        " unchanged: it kills the controller managers after each node, restarts CoreDNS after each"
+        " infra node, adds each etcd member as a voter, and uncordons each node before it is"
+        " verified.",
+    )
+    canary: bool = setting(
+        True,
+        scalars.boolean,
+        "Whether one node joins first, and has to reach the existing Pods, if the new nodes"
+        " outnumber the existing ones. It applies only where MetalK8s monitors the Pod network.",
+    )
+    ssh_timeout: int = setting(
+        10,
+        Integer(1, 600),
+        "Timeout in seconds for one SSH connection. Connecting and receiving the banner may take"
+        " half of it, up to 10 seconds. The preflight response may take three times as long.",
+    )
+    ssh_parallel: int = setting(
+        32, Integer(1, 256), "How many hosts are contacted over SSH at a time."
+    )
+    host_keys: str = setting(
+        HOST_KEYS_KNOWN,
+        OneOf((HOST_KEYS_KNOWN, HOST_KEYS_ACCEPT_NEW)),
+        "Policy for hosts without a declared key. `known`: the key must be in `known_hosts`."
+        " `accept-new`: the key is added there on first contact, and any other key is rejected from"
+        " then on.",
+    )
     pod_cidr: str | None = None
     service_cidr: str | None = None
     # The minion that signs the cluster's certificates. Set by ``complete_settings``.
     ca_minion: str = ""
-    # The cluster's configuration according to the master's files. Set by ``complete_settings``.
+    # What the master's files say about the cluster. Set by ``complete_settings``.
     cluster: ClusterConfiguration | None = None
-    # The image of the test Pods that the argument ``probe=True`` starts, or None to use an image
-    # that is already on the nodes.
-    probe_image: str | None = None
-    # The preflight checks to skip on all nodes.
+    probe_image: str | None = setting(
+        None,
+        scalars.text,
+        "Image for the Pod test. It needs a shell, `wget`, and busybox's `httpd`, `nginx` or"
+        " `socat`. The default works offline: on MetalK8s it is the nginx image of the node's API"
+        " proxy (or `metalk8s-utils` if that Pod is missing), and otherwise the `busybox` image in"
+        " `metalk8s:cluster:images`.",
+    )
     skip: tuple[str, ...] = ()
     thresholds: Thresholds = field(default_factory=Thresholds)
     # Additional preflight checks to skip, by node name.
     node_skip: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     etcd_snapshot: SnapshotSettings = field(default_factory=SnapshotSettings)
-    # How close to expiry a certificate may get before ``health`` warns or fails.
     certificates: ExpiryThresholds = field(default_factory=ExpiryThresholds)
 
     @property
@@ -118,197 +132,265 @@ class Settings:
         return frozenset((*self.skip, *self.node_skip.get(name, ())))
 
     def node(self, name: str) -> NodeSpec:
-        """Return the node of this name. Raises SettingsError if the pillar does not list it."""
         return self.select_nodes([name])[0]
 
-    def select_nodes(self, names: Iterable[str] | None, hint: str | None = None) -> list[NodeSpec]:
-        """Return the named nodes in declaration order, or all nodes if ``names`` is None.
-
-        Raises SettingsError that lists the names that are not declared, with this ``hint``.
-        """
-        if names is None:
-            return list(self.nodes.values())
-        requested = dict.fromkeys(names)
-        unknown = [name for name in requested if name not in self.nodes]
-        if unknown:
-            problems = [
-                InvalidField(f"{PILLAR}:nodes", name, "is not declared", suggest(name, self.nodes))
-                for name in unknown
-            ]
-            subject = "this node" if len(unknown) == 1 else "these nodes"
+    def select_nodes(self, names: Iterable[str] | None, hint: Text | None = None) -> list[NodeSpec]:
+        """Return these nodes, or all, in declaration order. ``hint`` is for an undeclared name."""
+        requested = dict.fromkeys(self.nodes if names is None else names)
+        if problems := self.find_undeclared(requested):
+            subject = "this node" if len(problems) == 1 else "these nodes"
             raise SettingsError(
                 f"the declaration does not list {subject}",
                 code="node-not-declared",
-                node=", ".join(unknown),
+                node=join_names([str(problem.value) for problem in problems]),
                 hint=hint,
                 problems=problems,
             )
         return [node for name, node in self.nodes.items() if name in requested]
 
+    def find_undeclared(self, names: Iterable[str]) -> Problems:
+        unknown = (name for name in names if name not in self.nodes)
+        return [
+            InvalidField(f"{PILLAR}:nodes", name, "is not declared", hint)
+            for name, hint in suggest_names(unknown, self.nodes).items()
+        ]
+
+
+_NETWORK_KEYS = {
+    name: Key(scalars.cidr, f"The {label} network. Defaults to the cluster's.")
+    for name, label, _ in _NETWORKS
+}
+_PREFLIGHT_KEYS = {
+    "skip": Key(preflight.CHECK_LIST, "Names of checks to skip on all nodes."),
+    "thresholds": Key(
+        preflight.THRESHOLD_KEYS,
+        "Limits that the checks apply. A per-role threshold is a mapping of `master`, `etcd`,"
+        " `infra`, `node` and `registry`, and a node must meet the highest value among its roles.",
+    ),
+}
+_CERTIFICATE_KEYS = {
+    "error_days": Key(
+        _DAYS, "`health` fails if a certificate has fewer days left.", ExpiryThresholds().error
+    ),
+    "warning_days": Key(
+        _DAYS, "`health` warns if a certificate has fewer days left.", ExpiryThresholds().warning
+    ),
+}
+_FIELD_KEYS = list_keys(Settings)
+KEYS = {
+    "defaults": Key(node_entry.DEFAULTS_KEYS, "Values for nodes that do not set their own."),
+    "profiles": Key(
+        node_entry.CUSTOM_PROFILES,
+        "Custom profiles, in addition to the built-in ones, whose names they cannot reuse."
+        " `expand profiles=NAME` selects nodes by profile.",
+    ),
+    "nodes": Key(
+        Entries(scalars.node_name, Key(NODE_KEYS)),
+        "The nodes, by the name that their kubelet registers: lowercase, RFC 1123, at most 63"
+        " characters. `kubernetes` and `localhost` are reserved, because certificates and resolvers"
+        " use them. Do not declare the bootstrap node, which already exists.",
+    ),
+    "key_directory": Key(
+        scalars.absolute_path,
+        "The directory of the SSH keys. A key path outside it is rejected, even in a Node's"
+        " annotations.",
+        NodeDefaults.key_directory,
+    ),
+    **_FIELD_KEYS,
+    "networks": Key(
+        _NETWORK_KEYS,
+        "The Pod and Service networks, in case the cluster does not report them. They must match"
+        " the cluster's and be of one IP family: dual stack is not supported. A node address inside"
+        " either network, or of the other family, is rejected.",
+    ),
+    "preflight": Key(_PREFLIGHT_KEYS, "The host checks that run before anything is changed."),
+    "etcd_snapshot": Key(list_keys(SnapshotSettings), "The etcd snapshots that runs take."),
+    "certificates": Key(_CERTIFICATE_KEYS, "How many days a certificate must have left."),
+}
+
 
 def parse(pillar: object) -> Settings:
-    """Parse the declaration. Raises SettingsError that lists all problems."""
+    """Raises SettingsError that lists all problems."""
     settings, problems = parse_with_problems(pillar)
     if error := build_pillar_error(problems):
         raise error
     return settings
 
 
-def parse_valid_nodes(pillar: object) -> tuple[Settings, Problems]:
-    """Parse the pillar key ``metalk8s_expand``, drop invalid nodes, and also return all problems.
-
-    This is for commands that must work despite a mistake in the pillar, since one bad entry says
-    nothing about the others. Two nodes with the same address are both dropped.
-    """
-    settings, problems = parse_with_problems(pillar)
-    if not problems:
-        return settings, problems
-    # The second and third parts of a path identify the entry, for example ("nodes", "worker-1").
-    invalid_entries = {tuple(problem.path.split(":")[1:3]) for problem in problems}
-    address_counts = Counter(node.address for node in settings.nodes.values())
-    valid = {}
-    for name, node in settings.nodes.items():
-        if ("nodes", name) in invalid_entries or ("profiles", node.profile) in invalid_entries:
-            continue
-        if address_counts[node.address] == 1:
-            valid[name] = node
-    return dataclasses.replace(settings, nodes=valid), problems
-
-
 def parse_with_problems(pillar: object) -> tuple[Settings, Problems]:
     """Parse the declaration without raising. Invalid values are replaced with defaults."""
     problems: Problems = []
-    reader = Reader(pillar, PILLAR, problems)
-    defaults = parse_defaults(reader)
-    pod_cidr, service_cidr = _parse_networks(reader.section("networks"))
-    entries = reader.section("nodes")
-    nodes = {}
-    node_skip = {}
-    for name in entries.keys(scalars.node_name):
-        node, skipped_checks = parse_node(entries.section(name), name, defaults)
-        nodes[name] = node
-        if skipped_checks:
-            node_skip[name] = skipped_checks
-    preflight = reader.section("preflight")
-    skip = parse_skipped_checks(preflight)
-    limits = thresholds.parse_thresholds(preflight.section("thresholds"))
-    preflight.finish()
-    values: dict[str, Any] = {
-        key: reader.take(key, parser, getattr(Settings, key)) for key, parser in _SCALARS.items()
-    }
+    top = Section(KEYS, pillar, PILLAR, problems)
+    defaults = node_entry.build_defaults(top["defaults"], top["profiles"], top["key_directory"])
+    entries: Mapping[str, Section] = top["nodes"]
+    skips = {name: entry["preflight"]["skip"] for name, entry in entries.items()}
+    _check_families(top["networks"])
     settings = Settings(
-        **values,
-        nodes=nodes,
+        **{name: top[name] for name in _FIELD_KEYS},
+        **top["networks"].values,
+        nodes={name: node_entry.build_node(name, entries[name], defaults) for name in entries},
         defaults=defaults,
-        pod_cidr=pod_cidr,
-        service_cidr=service_cidr,
-        skip=skip,
-        thresholds=limits,
-        node_skip=node_skip,
-        etcd_snapshot=snapshot_policy.parse_settings(reader.section("etcd_snapshot")),
-        certificates=expiry.parse_expiry_thresholds(reader.section("certificates")),
+        skip=top["preflight"]["skip"],
+        thresholds=preflight.build_thresholds(top["preflight"]["thresholds"]),
+        node_skip={name: checks for name, checks in skips.items() if checks},
+        etcd_snapshot=snapshot_policy.build_settings(top["etcd_snapshot"]),
+        certificates=_build_expiry_thresholds(top["certificates"]),
     )
-    reader.finish()
-    _validate_addresses(settings, f"{PILLAR}:nodes", settings.nodes, problems)
+    problems += _find_address_problems(settings, f"{PILLAR}:nodes")
     return settings, problems
 
 
-def with_node(settings: Settings, name: str, overrides: Mapping[str, object]) -> Settings:
-    """Return the settings plus a node that ``add_node`` defines through command-line arguments.
+def parse_valid_nodes(pillar: object) -> tuple[Settings, Problems]:
+    """Parse the declaration for callers that must work despite a mistake in another node's entry.
 
-    ``overrides`` has the same keys as a node entry in the pillar, and None values are ignored. If
-    the pillar already declares the node, passing any override raises SettingsError.
+    Invalid nodes are dropped. So are both of two nodes with one address: either may be the mistake.
     """
+    settings, problems = parse_with_problems(pillar)
+    # The second and third parts of a path identify the entry, for example ("nodes", "worker-1").
+    invalid = {tuple(problem.path.split(":")[1:3]) for problem in problems}
+    users = Counter(node.address for node in settings.nodes.values())
+    nodes = {
+        name: node
+        for name, node in settings.nodes.items()
+        if users[node.address] == 1 and not invalid & {("nodes", name), ("profiles", node.profile)}
+    }
+    return replace(settings, nodes=nodes), problems
+
+
+def _check_families(networks: Section) -> None:
+    pod, service = networks["pod_cidr"], networks["service_cidr"]
+    if pod and service and (problem := addresses.find_family_problem(service, "Pod", pod)):
+        networks.reject("service_cidr", problem, "write networks of one family")
+
+
+def _build_expiry_thresholds(section: Section) -> ExpiryThresholds:
+    error, warning = section["error_days"], section["warning_days"]
+    if warning < error:
+        section.reject("warning_days", "is smaller than error_days", f"write at least {error}")
+    return ExpiryThresholds(error, warning)
+
+
+def _find_address_problems(settings: Settings, path: str) -> Iterator[InvalidField]:
+    """Addresses and SSH endpoints must be unique, and addresses must suit the cluster networks."""
+    owners: dict[str, str] = {}
+    for name, node in settings.nodes.items():
+        claims = {"address": node.address}
+        if node.ssh.host != node.address:
+            claims["ssh:host"] = f"{node.ssh.host} port {node.ssh.port}"
+        for key, value in claims.items():
+            if value and owners.setdefault(value, name) != name:
+                hint = f"{owners[value]} already uses it: give each node its own"
+                yield InvalidField(f"{path}:{name}:{key}", value, "is not unique", hint)
+        for key, label, _ in _NETWORKS:
+            network = getattr(settings, key)
+            if network and (problem := _find_network_problem(node.address, label, network)):
+                hint = f"write the host's control-plane IP, or correct {PILLAR}:networks"
+                yield InvalidField(f"{path}:{name}:address", node.address, problem, hint)
+
+
+def _find_network_problem(address: str, label: str, network: str) -> str | None:
+    if addresses.is_in_network(address, network):
+        return f"is inside the {label} network {network}"
+    return addresses.find_family_problem(address, label, network)
+
+
+def with_node(settings: Settings, name: str, overrides: Mapping[str, object]) -> Settings:
+    """Add a node that the arguments of ``add_node`` declare, with the keys of a pillar entry."""
     given = {key: value for key, value in overrides.items() if value is not None}
     if name in settings.nodes and not given:
         return settings
     problems: Problems = []
-    reader = Reader(given, f"add_node:{name}", problems)
-    reader.try_parse("add_node", name, scalars.node_name, "")
-    node, skip = parse_node(reader, name, settings.defaults)
-    if not node.version and "version" not in reader:
-        reader.reject("version", "is missing", MISSING_VERSION_HINT)
+    try_parse(scalars.node_name, name, "add_node", problems)
+    entry = Section(NODE_KEYS, given, f"add_node:{name}", problems)
+    node = replace(node_entry.build_node(name, entry, settings.defaults), arguments=given)
     if name in settings.nodes:
         hint = "change it there, or omit the arguments"
         duplicate = InvalidField(f"{PILLAR}:nodes", name, "is already in the declaration", hint)
-        # Do not report missing keys, which the pillar provides. Invalid ones may be typos.
-        invalid_arguments = [problem for problem in problems if problem.value is not None]
-        problems = [duplicate, *invalid_arguments]
+        # The pillar provides the missing keys, but an invalid one may be a mistyped option.
+        problems = [duplicate, *(problem for problem in problems if problem.value is not None)]
         raise_problems(INVALID_ARGUMENTS_MESSAGE, problems, name, code="node-already-declared")
-    extended = dataclasses.replace(
+    if not node.version and "version" not in entry.given:
+        entry.reject("version", "is missing", _VERSION_HINT)
+    extended = replace(
         settings,
-        nodes={**settings.nodes, name: dataclasses.replace(node, arguments=given)},
-        node_skip={**settings.node_skip, name: skip},
+        nodes={**settings.nodes, name: node},
+        node_skip={**settings.node_skip, name: entry["preflight"]["skip"]},
     )
-    _validate_addresses(extended, "add_node", [name], problems)
+    conflicts = _find_address_problems(extended, "add_node")
+    problems += [each for each in conflicts if each.path.startswith(f"add_node:{name}:")]
     raise_problems(INVALID_ARGUMENTS_MESSAGE, problems, name, code="invalid-argument")
     return extended
 
 
 def with_max_parallel(settings: Settings, value: object) -> Settings:
-    """Apply the command-line argument ``max_parallel``, if given. May raise SettingsError."""
+    """Apply the argument ``max_parallel``, if it is given."""
     if value is None:
         return settings
     problems: Problems = []
-    reader = Reader({}, "max_parallel", problems)
-    number = reader.try_parse(reader.path, value, scalars.integer(1, MAX_PARALLEL_LIMIT), 1)
+    number = try_parse(_PARALLEL, value, "max_parallel", problems)
     raise_problems(INVALID_ARGUMENTS_MESSAGE, problems, code="invalid-argument")
-    return dataclasses.replace(settings, max_parallel=number)
+    return replace(settings, max_parallel=number)
 
 
-def _parse_networks(reader: Reader) -> tuple[str | None, str | None]:
-    pod_cidr = reader.take("pod_cidr", scalars.cidr, None)
-    service_cidr = reader.take("service_cidr", scalars.cidr, None)
-    if pod_cidr and service_cidr:
-        pod_family = addresses.get_family(pod_cidr)
-        service_family = addresses.get_family(service_cidr)
-        if pod_family != service_family:
-            message = f"is {service_family}, but pod_cidr {pod_cidr} is {pod_family}"
-            hint = "write networks of one family"
-            reader.add_problem(reader.get_path("service_cidr"), service_cidr, message, hint)
-    reader.finish()
-    return pod_cidr, service_cidr
+def complete_settings(
+    declared: Settings,
+    cluster: ClusterConfiguration,
+    read_version: Callable[[], SourcedValue | None],
+) -> Settings:
+    """Take the omitted version and networks from the cluster, and validate the result.
 
-
-def _validate_addresses(
-    settings: Settings, path: str, names: Iterable[str], problems: Problems
-) -> None:
-    """Append a problem for each named node whose address or SSH endpoint is not usable.
-
-    Both must be unique. The address must also be outside the Pod and Service networks, and of the
-    same IP family.
+    ``read_version`` asks the API, and is not called if the pillar sets a default version.
     """
-    names_to_check = set(names)
-    node_addresses = {name: node.address for name, node in settings.nodes.items()}
-    # An SSH host that equals the node's address is already covered by the address check.
-    ssh_endpoints = {
-        name: f"{node.ssh.host} port {node.ssh.port}"
-        for name, node in settings.nodes.items()
-        if node.ssh.host != node.address
-    }
-    for key, values in (("address", node_addresses), ("ssh:host", ssh_endpoints)):
-        first_user: dict[str, str] = {}
-        for name, value in values.items():
-            owner = first_user.setdefault(value, name)
-            if value and owner != name and name in names_to_check:
-                hint = f"{owner} already uses it: give each node its own"
-                problems.append(InvalidField(f"{path}:{name}:{key}", value, "is not unique", hint))
-    for name, node in settings.nodes.items():
-        if name in names_to_check:
-            problems.extend(find_network_problems(settings, f"{path}:{name}:address", node))
+    problems = list(find_contradictions(declared, cluster))
+    raise_problems("the declaration contradicts the cluster", problems, code="network-mismatch")
+    fallbacks = cluster
+    if not declared.defaults.version and (version := read_version()):
+        fallbacks = cluster.with_value(cluster_values.VERSION, version)
+    completed = fill_defaults(declared, fallbacks)
+    problems = [
+        InvalidField(f"{PILLAR}:nodes:{name}:version", None, "is missing", _VERSION_HINT)
+        for name, node in completed.nodes.items()
+        if not node.version
+    ]
+    problems += _find_address_problems(completed, f"{PILLAR}:nodes")
+    raise_problems("the declaration is not complete", problems, code="invalid-declaration")
+    return replace(completed, cluster=cluster)
 
 
-def find_network_problems(settings: Settings, path: str, node: NodeSpec) -> Iterator[InvalidField]:
-    """Yield problems if a node's IP is in the Pod or Service network, or of another IP family."""
-    for label, network in (("Pod", settings.pod_cidr), ("Service", settings.service_cidr)):
-        if not network or not node.address:
-            continue
-        if problem := addresses.find_family_problem(node.address, label, network):
-            hint = "use the host's address of that family, or correct metalk8s_expand:networks"
-            yield InvalidField(path, node.address, problem, hint)
-        if ipaddress.ip_address(node.address) in ipaddress.ip_network(network):
-            message = f"is inside the {label} network {network}"
-            yield InvalidField(path, node.address, message, "use the host's control-plane address")
+def fill_defaults(declared: Settings, cluster: ClusterConfiguration) -> Settings:
+    """Like ``complete_settings``, without the validation."""
+    version = declared.defaults.version or cluster.single(cluster_values.VERSION)
+    return replace(
+        declared,
+        nodes={
+            name: node if node.version else replace(node, version=version)
+            for name, node in declared.nodes.items()
+        },
+        defaults=replace(declared.defaults, version=version or None),
+        pod_cidr=declared.pod_cidr or cluster.single(cluster_values.POD) or None,
+        service_cidr=declared.service_cidr or cluster.single(cluster_values.SERVICE) or None,
+        ca_minion=cluster.single(cluster_values.CA_MINION),
+    )
+
+
+def list_declared_values(declared: Settings) -> ClusterConfiguration:
+    """Return the networks and default version that the operator sets, each with its path."""
+    rows = [(key, f"networks:{name}", getattr(declared, name)) for name, _, key in _NETWORKS]
+    rows.append((cluster_values.VERSION, "defaults:version", declared.defaults.version))
+    return ClusterConfiguration(
+        {key: SourcedValue((value,), f"{PILLAR}:{path}") for key, path, value in rows if value}
+    )
+
+
+def find_contradictions(
+    declared: Settings, cluster: ClusterConfiguration
+) -> Iterator[InvalidField]:
+    for name, label, key in _NETWORKS:
+        network, actual = getattr(declared, name), cluster.values.get(key)
+        if network and actual and network not in actual.items:
+            message = f"is not the {label} network of the cluster, which is {actual}"
+            hint = "remove the key, or correct it"
+            yield InvalidField(f"{PILLAR}:networks:{name}", network, message, hint)
 
 
 def raise_problems(
@@ -323,78 +405,3 @@ def build_pillar_error(problems: Problems) -> SettingsError | None:
         return None
     message = "the declaration is invalid; nothing was changed"
     return SettingsError(message, code="invalid-declaration", problems=problems, hint=_FIX_HINT)
-
-
-# Fill in settings that the operator omitted, using the cluster's own configuration.
-#
-# The cluster provides the version, the Pod and Service networks, and the CA minion.
-
-
-def complete_settings(
-    declared: Settings,
-    cluster: ClusterConfiguration,
-    read_version: Callable[[], SourcedValue | None],
-) -> Settings:
-    """Take the omitted version and networks from the cluster, and validate the result.
-
-    ``read_version`` asks the API, and is not called if the pillar sets a default version.
-    """
-    contradictions = list(find_contradictions(declared, cluster))
-    raise_problems(
-        "the declaration contradicts the cluster", contradictions, code="network-mismatch"
-    )
-    fallbacks = cluster
-    if not declared.defaults.version and (api_version := read_version()):
-        fallbacks = cluster.with_value(cluster_values.VERSION, api_version)
-    completed = fill_defaults(declared, fallbacks)
-    problems: Problems = []
-    for name, node in completed.nodes.items():
-        path = f"{PILLAR}:nodes:{name}"
-        if not node.version:
-            missing = InvalidField(f"{path}:version", None, "is missing", MISSING_VERSION_HINT)
-            problems.append(missing)
-        # Check the address again, now that the cluster's own networks are known.
-        problems.extend(find_network_problems(completed, f"{path}:address", node))
-    raise_problems("the declaration is not complete", problems, code="invalid-declaration")
-    return dataclasses.replace(completed, cluster=cluster)
-
-
-def fill_defaults(declared: Settings, cluster: ClusterConfiguration) -> Settings:
-    """Like ``complete_settings``, without the validation."""
-    version = declared.defaults.version or cluster.single(cluster_values.VERSION)
-    return dataclasses.replace(
-        declared,
-        nodes={
-            name: node if node.version else dataclasses.replace(node, version=version)
-            for name, node in declared.nodes.items()
-        },
-        defaults=dataclasses.replace(declared.defaults, version=version or None),
-        pod_cidr=declared.pod_cidr or cluster.single(cluster_values.POD) or None,
-        service_cidr=declared.service_cidr or cluster.single(cluster_values.SERVICE) or None,
-        ca_minion=cluster.single(cluster_values.CA_MINION),
-    )
-
-
-def list_declared_values(declared: Settings) -> ClusterConfiguration:
-    """Return the networks and default version that the operator's pillar sets, with their paths."""
-    values = {}
-    for name, _, key in NETWORKS:
-        cidr = getattr(declared, name)
-        if cidr:
-            values[key] = SourcedValue((cidr,), f"{PILLAR}:networks:{name}")
-    if declared.defaults.version:
-        source = f"{PILLAR}:defaults:version"
-        values[cluster_values.VERSION] = SourcedValue((declared.defaults.version,), source)
-    return ClusterConfiguration(values)
-
-
-def find_contradictions(
-    declared: Settings, cluster: ClusterConfiguration
-) -> Iterator[InvalidField]:
-    for name, label, key in NETWORKS:
-        declared_cidr = getattr(declared, name)
-        actual = cluster.values.get(key)
-        if declared_cidr and actual and declared_cidr not in actual.items:
-            message = f"is not the {label} network of the cluster, which is {actual}"
-            hint = "remove the key, or correct it"
-            yield InvalidField(f"{PILLAR}:networks:{name}", declared_cidr, message, hint)

@@ -13,16 +13,13 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.cluster.config import cluster_values, settings
-from metalk8s_expand.cluster.config.arguments import match_names, split_names
+from metalk8s_expand.cluster.config.arguments import match_names, reject_arguments, split_names
 from metalk8s_expand.cluster.config.cluster_values import ClusterConfiguration, SourcedValue
-from metalk8s_expand.cluster.config.settings import (
-    INVALID_ARGUMENTS_MESSAGE,
-    Settings,
-    complete_settings,
-)
+from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.pillar_guard.isolation import is_guard
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
 from metalk8s_expand.platform.messages import Hint, Problem, build_command
+from metalk8s_expand.platform.parsing.schema import as_mapping
 from metalk8s_expand.platform.salt.master import get_pillar_id
 from metalk8s_expand.platform.salt.pillar import (
     PILLAR_KEY,
@@ -41,64 +38,21 @@ DEFAULT_BOOTSTRAP_FILE = "/etc/metalk8s/bootstrap.yaml"
 EXT_PILLAR = "metalk8s"
 
 
-def read_cluster_configuration(
-    opts: Mapping[str, Any], pillar: Mapping[str, Any] | None = None
-) -> ClusterConfiguration:
-    """Read the master's files, not the API. Pass its ``pillar`` if that is already compiled."""
-    pillar_id = get_pillar_id(opts)
-    if pillar is None:
-        pillar = read_master_pillar(opts)
-    configuration = cluster_values.parse_pillar(pillar, pillar_id)
-    configuration = configuration.with_fallback(_read_bootstrap_file(_locate_bootstrap_file(opts)))
-    description = (pillar.get("metalk8s") or {}).get("cluster")
-    if isinstance(description, Mapping):
-        standalone = cluster_values.parse_description(description, pillar_id)
-        configuration = configuration.with_fallback(standalone)
-    keys, problems = list(configuration.values), len(configuration.problems)
-    log.debug("Read the cluster's configuration: keys %s, %d problems", keys, problems)
-    return configuration
-
-
-def _locate_bootstrap_file(opts: Mapping[str, Any]) -> str:
-    """Return the BootstrapConfiguration's path from the ``ext_pillar`` option, or the default."""
-    for entry in opts.get("ext_pillar") or ():
-        argument = entry.get(EXT_PILLAR) if isinstance(entry, Mapping) else None
-        if isinstance(argument, Mapping):
-            argument = argument.get("bootstrap_config")
-        if isinstance(argument, list) and argument:
-            argument = argument[0]
-        if isinstance(argument, str) and argument:
-            return argument
-    return DEFAULT_BOOTSTRAP_FILE
-
-
-def _read_bootstrap_file(path: str) -> ClusterConfiguration:
-    """A missing or empty file gives an empty result. Other failures become its ``problems``."""
-    import yaml
-
-    log.debug("Reading the BootstrapConfiguration from %s", sanitize(path))
-    try:
-        document = yaml.safe_load(Path(path).read_text(encoding="utf-8"))
-    except FileNotFoundError:
-        document = None
-    except (yaml.YAMLError, OSError, ValueError) as error:
-        reason = getattr(error, "strerror", error)
-        if isinstance(error, yaml.YAMLError):
-            # The parser's own message would quote the line, which may contain a password.
-            mark = getattr(error, "problem_mark", None)
-            reason = f"it is not YAML at line {mark.line + 1}" if mark else "it is not YAML"
-        return ClusterConfiguration.from_problem(f"{path} cannot be read: {sanitize(reason)}")
-    if document is None:
-        return ClusterConfiguration()
-    return cluster_values.parse_bootstrap_file(document, path)
+def read_complete_declaration(
+    opts: Mapping[str, Any], read_version: Callable[[], SourcedValue | None]
+) -> Settings:
+    """Raises SettingsError if the declaration is missing, invalid or contradicts the cluster."""
+    pillar = read_master_pillar(opts)
+    declared = _parse_declaration(pillar, opts)
+    cluster = read_cluster_configuration(opts, pillar)
+    return settings.complete_settings(declared, cluster, read_version)
 
 
 def read_raw_declaration(opts: Mapping[str, Any]) -> tuple[Settings, dict[str, Any]]:
     """Return the declaration without the cluster's defaults, and each node's unparsed entry."""
     pillar = read_master_pillar(opts)
     declared = _parse_declaration(pillar, opts)
-    entries = (pillar[PILLAR_KEY] or {}).get("nodes") or {}
-    return declared, {str(name): entry for name, entry in entries.items()}
+    return declared, {name: pillar[PILLAR_KEY]["nodes"][name] for name in declared.nodes}
 
 
 def read_valid_declaration(
@@ -108,6 +62,60 @@ def read_valid_declaration(
     compiled = compile_pillar(opts, master_id)
     valid, problems = settings.parse_valid_nodes(compiled.data.get(PILLAR_KEY))
     return valid, compiled.data, compiled.error or settings.build_pillar_error(problems)
+
+
+def _parse_declaration(pillar: Mapping[str, Any], opts: Mapping[str, Any]) -> Settings:
+    if PILLAR_KEY not in pillar:
+        raise build_missing_declaration_error(opts)
+    declared = settings.parse(pillar[PILLAR_KEY])
+    log.debug("The declaration lists %d nodes", len(declared.nodes))
+    return declared
+
+
+def read_cluster_configuration(
+    opts: Mapping[str, Any], pillar: Mapping[str, Any] | None = None
+) -> ClusterConfiguration:
+    """Read the master's files, not the API. Pass its ``pillar`` if that is already compiled."""
+    pillar_id = get_pillar_id(opts)
+    if pillar is None:
+        pillar = read_master_pillar(opts)
+    description = as_mapping(as_mapping(pillar.get("metalk8s")).get("cluster"))
+    return (
+        cluster_values.parse_pillar(pillar, pillar_id)
+        .with_fallback(_read_bootstrap_file(_locate_bootstrap_file(opts)))
+        .with_fallback(cluster_values.parse_description(description, pillar_id))
+    )
+
+
+def _locate_bootstrap_file(opts: Mapping[str, Any]) -> str:
+    for entry in opts.get("ext_pillar") or ():
+        # Salt passes a string, a list or a mapping as the arguments of an external pillar.
+        match as_mapping(entry).get(EXT_PILLAR):
+            case str(path) | [str(path), *_] | {"bootstrap_config": str(path)} if path:
+                return path
+    return DEFAULT_BOOTSTRAP_FILE
+
+
+def _read_bootstrap_file(path: str) -> ClusterConfiguration:
+    """A master without MetalK8s has no such file, so only other failures are ``problems``."""
+    import yaml
+
+    log.debug("Reading the BootstrapConfiguration from %s", sanitize(path))
+    try:
+        document = yaml.safe_load(Path(path).read_text(encoding="utf-8"))
+    except FileNotFoundError:
+        document = None
+    except yaml.YAMLError as error:
+        # The parser's own message would quote the line, which may contain a password.
+        mark = getattr(error, "problem_mark", None)
+        place = f" at line {mark.line + 1}" if mark else ""
+        return ClusterConfiguration.from_problem(f"{path} cannot be read: it is not YAML{place}")
+    except (OSError, ValueError) as error:
+        reason = sanitize(getattr(error, "strerror", error))
+        return ClusterConfiguration.from_problem(f"{path} cannot be read: {reason}")
+    if document is None:
+        return ClusterConfiguration()
+    return cluster_values.parse_bootstrap_file(document, path)
 
 
 def read_run_arguments(opts: Mapping[str, Any], job_pillar: Mapping[str, Any]) -> dict[str, Any]:
@@ -121,8 +129,7 @@ def read_run_arguments(opts: Mapping[str, Any], job_pillar: Mapping[str, Any]) -
         given = pillar.get(RUN_KEY, {})
         if not isinstance(given, Mapping):
             hint = "write the arguments of expand below it, or delete it to add all declared nodes"
-            problems = [InvalidField(RUN_KEY, given, "is not a mapping", hint)]
-            settings.raise_problems(INVALID_ARGUMENTS_MESSAGE, problems, code="invalid-argument")
+            reject_arguments([InvalidField(RUN_KEY, given, "is not a mapping", hint)])
         arguments.update({str(key): value for key, value in given.items()})
     return arguments
 
@@ -139,8 +146,7 @@ def reject_ambiguous_label(opts: Mapping[str, Any], label: object) -> None:
     if words and (any if is_list else all)(matches):
         message = "looks like a selection, but is only a label"
         hint = "add the argument nodes or profiles, or rename the state to add all nodes"
-        problems = [InvalidField("name", label, message, hint)]
-        settings.raise_problems(INVALID_ARGUMENTS_MESSAGE, problems, code="invalid-argument")
+        reject_arguments([InvalidField("name", label, message, hint)])
 
 
 def build_missing_declaration_error(opts: Mapping[str, Any]) -> SettingsError:
@@ -162,21 +168,3 @@ def describe_empty_declaration(opts: Mapping[str, Any]) -> Problem:
         build_command("declare"),
     )
     return Problem("declaration-empty", message)
-
-
-def read_complete_declaration(
-    opts: Mapping[str, Any], read_version: Callable[[], SourcedValue | None]
-) -> Settings:
-    """Raises SettingsError if the declaration is missing, invalid or contradicts the cluster."""
-    pillar = read_master_pillar(opts)
-    declared = _parse_declaration(pillar, opts)
-    cluster = read_cluster_configuration(opts, pillar)
-    return complete_settings(declared, cluster, read_version)
-
-
-def _parse_declaration(pillar: Mapping[str, Any], opts: Mapping[str, Any]) -> Settings:
-    if PILLAR_KEY not in pillar:
-        raise build_missing_declaration_error(opts)
-    declared = settings.parse(pillar[PILLAR_KEY])
-    log.debug("The declaration lists %d nodes", len(declared.nodes))
-    return declared

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.platform.parsing import scalars
-from metalk8s_expand.platform.parsing.reader import Reader
+from metalk8s_expand.platform.parsing.reader import Section, setting
 
 # MetalK8s mounts /var/cache/salt into its Salt master, so the directory outlives the container. It
 # is not in etcd's data directory, which is deleted with the member, and not in the master's cache,
@@ -26,39 +26,57 @@ SPARE_BYTES = 512 * MIB
 class SnapshotSettings:
     """The operator's settings for etcd snapshots, from the ``etcd_snapshot`` pillar section."""
 
-    enabled: bool = True
-    directory: str = DEFAULT_DIRECTORY
-    # How many snapshots to retain for each cluster.
-    keep: int = 5
-    # The timeout for the download, shared by the attempts on all members.
-    timeout_s: int = 600
-    # A directory on another file system that receives a second copy.
-    copy_to: str | None = None
-    # Whether to reject a ``copy_to`` on the root file system, which suggests a missing mount.
-    copy_to_is_mount: bool = True
-
-
-def parse_settings(reader: Reader) -> SnapshotSettings:
-    """Parse the ``etcd_snapshot`` section of the pillar."""
-    settings = SnapshotSettings(
-        enabled=reader.take("enabled", scalars.boolean, True),
-        directory=reader.take("directory", scalars.absolute_path, DEFAULT_DIRECTORY),
-        keep=reader.take("keep", scalars.integer(1, 1000), 5),
-        timeout_s=reader.take("timeout_s", scalars.integer(10, 86400), 600),
-        copy_to=reader.take("copy_to", scalars.absolute_path, None),
-        copy_to_is_mount=reader.take("copy_to_is_mount", scalars.boolean, True),
+    enabled: bool = setting(
+        True,
+        scalars.boolean,
+        "Whether to take a snapshot before a run first adds or removes an etcd member. If the"
+        " snapshot cannot be taken or verified, the run stops before that change.",
     )
-    reader.finish()
+    directory: str = setting(
+        DEFAULT_DIRECTORY,
+        scalars.absolute_path,
+        "Directory on the master, created with mode 0700. It must be outside `/var/lib/etcd`, which"
+        " is emptied when a member is rebuilt. If the master runs in a container, it must be on a"
+        " host volume.",
+    )
+    keep: int = setting(
+        5,
+        scalars.Integer(1, 1000),
+        "How many snapshots of this cluster to keep. Other files in the directory are never"
+        " touched.",
+    )
+    # The attempts on all members share it.
+    timeout_s: int = setting(
+        600, scalars.Integer(10, 86400), "Timeout in seconds for taking a snapshot."
+    )
+    copy_to: str | None = setting(
+        None,
+        scalars.absolute_path,
+        "A directory mounted from another host (over NFS, for example). Each snapshot is copied"
+        " there and read back. It must already exist, on a different file system than `directory`:"
+        " a missing mount is an error.",
+    )
+    copy_to_is_mount: bool = setting(
+        True,
+        scalars.boolean,
+        "Set to false if `copy_to` is a plain directory on the root file system. Otherwise such a"
+        " directory counts as a missing mount, which is an error, or a warning in the report if the"
+        " previous snapshot is there.",
+    )
+
+
+def build_settings(section: Section) -> SnapshotSettings:
+    settings = SnapshotSettings(**section.values)
     for key, path in (("directory", settings.directory), ("copy_to", settings.copy_to)):
         if path and _is_inside(path, ETCD_DATA_DIRECTORY):
             hint = f"write a path outside {ETCD_DATA_DIRECTORY}"
-            reader.reject(key, "is inside etcd's data directory", hint)
+            section.reject(key, "is inside etcd's data directory", hint)
     if settings.copy_to and (
         _is_inside(settings.copy_to, settings.directory)
         or _is_inside(settings.directory, settings.copy_to)
     ):
         hint = "write a directory on another file system, such as an NFS mount"
-        reader.reject("copy_to", "is inside directory, or contains it", hint)
+        section.reject("copy_to", "is inside directory, or contains it", hint)
     return settings
 
 

@@ -18,6 +18,8 @@ IPV6 = "IPv6"
 _URL = re.compile(
     r"(?P<scheme>[a-z]+://)(?P<host>\[[^][@/]*\]|[^][@:/]+)(?P<rest>(:[0-9]+)?(/.*)?)"
 )
+# The addresses of all nodes are compared with the same few networks.
+_parse_network = lru_cache(maxsize=64)(ipaddress.ip_network)
 
 
 def parse_address(text: object) -> Address | None:
@@ -48,6 +50,7 @@ def is_ipv6(host: str) -> bool:
     return get_family(host) == IPV6
 
 
+@lru_cache(maxsize=32_768)
 def get_family(host: str) -> str:
     """Return ``IPv4`` or ``IPv6`` for an address or network, or an empty string for a hostname."""
     address = parse_address(host.partition("/")[0])
@@ -60,7 +63,7 @@ def get_family(host: str) -> str:
 def is_in_network(address: str, network: str) -> bool:
     """Return whether the network contains the address, or False if either is malformed."""
     try:
-        return ipaddress.ip_address(address) in ipaddress.ip_network(network)
+        return ipaddress.ip_address(address) in _parse_network(network)
     except ValueError:
         return False
 

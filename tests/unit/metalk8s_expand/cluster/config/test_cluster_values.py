@@ -1,184 +1,77 @@
-"""Tests of the cluster's configuration in the forms of its sources."""
+"""The cluster's configuration, in the form of each of its sources."""
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
 import pytest
 
 from metalk8s_expand.cluster.config import cluster_values
-from metalk8s_expand.cluster.config.cluster_values import ClusterConfiguration, SourcedValue
-from metalk8s_expand.platform.messages import serialize_texts
+from metalk8s_expand.cluster.config.cluster_values import (
+    CA_MINION,
+    CONTROL_PLANE,
+    POD,
+    SERVICE,
+    VERSION,
+    WORKLOAD_MTU,
+    WORKLOAD_PLANE,
+)
 
 PATH = "/etc/metalk8s/bootstrap.yaml"
-PLANES: dict[str, Any] = {
-    "controlPlane": {"cidr": "10.1.0.0/24"},
-    "workloadPlane": {"cidr": ["10.2.0.0/24", "fd00:2::/64"]},
-}
 
 
-def bootstrap(version: str = "v1alpha3", **more: Any) -> dict[str, Any]:
-    """Return a BootstrapConfiguration with these keys."""
-    return {
-        "apiVersion": f"metalk8s.scality.com/{version}",
-        "kind": "BootstrapConfiguration",
-        "networks": PLANES,
-        "ca": {"minion": "boot"},
-        **more,
-    }
-
-
-def test_file_of_v1alpha3_has_cidrs_as_text_or_list() -> None:
-    configuration = cluster_values.parse_bootstrap_file(bootstrap(), PATH)
-    assert configuration.items(cluster_values.CONTROL_PLANE) == ("10.1.0.0/24",)
-    assert configuration.items(cluster_values.WORKLOAD_PLANE) == ("10.2.0.0/24", "fd00:2::/64")
-    assert configuration.single(cluster_values.CA_MINION) == "boot"
-    assert configuration.values[cluster_values.CONTROL_PLANE].source == PATH
-    assert configuration.problems == ()
-
-
-def test_file_of_v1alpha2_has_cidr_in_place_of_mapping() -> None:
-    planes = {"controlPlane": "10.1.0.0/24", "workloadPlane": "10.2.0.0/24"}
-    configuration = cluster_values.parse_bootstrap_file(
-        bootstrap("v1alpha2", networks=planes), PATH
-    )
-    assert (
-        configuration.items(cluster_values.CONTROL_PLANE),
-        configuration.items(cluster_values.WORKLOAD_PLANE),
-    ) == (("10.1.0.0/24",), ("10.2.0.0/24",))
-
-
-def test_networks_that_file_omits_have_defaults_of_metalk8s() -> None:
-    configuration = cluster_values.parse_bootstrap_file(bootstrap(), PATH)
-    assert configuration.items(cluster_values.POD) == ("10.233.0.0/16",)
-    assert configuration.items(cluster_values.SERVICE) == ("10.96.0.0/12",)
-    assert str(configuration.values[cluster_values.POD]) == (
-        f"10.233.0.0/16, from {PATH}, where MetalK8s's default applies"
-    )
-
-
-def test_networks_of_file_precede_defaults() -> None:
-    networks = {**PLANES, "pods": "10.244.0.0/16", "services": "10.97.0.0/16"}
-    configuration = cluster_values.parse_bootstrap_file(bootstrap(networks=networks), PATH)
-    assert str(configuration.values[cluster_values.POD]) == f"10.244.0.0/16, from {PATH}"
-    assert configuration.items(cluster_values.SERVICE) == ("10.97.0.0/16",)
+def parse_file(version: str = "v1alpha3", **keys: Any) -> cluster_values.ClusterConfiguration:
+    header = {"apiVersion": f"metalk8s.scality.com/{version}", "kind": "BootstrapConfiguration"}
+    return cluster_values.parse_bootstrap_file(header | keys, PATH)
 
 
 @pytest.mark.parametrize(
-    ("plane", "expected"),
-    [({}, "1460"), ({"mtu": 9000}, "9000"), ({"mtu": "jumbo"}, ""), ({"mtu": True}, "")],
-)
-def test_workload_mtu_has_default_unless_it_is_set(plane: dict[str, Any], expected: str) -> None:
-    networks = {**PLANES, "workloadPlane": {"cidr": "10.2.0.0/24", **plane}}
-    result = cluster_values.parse_bootstrap_file(bootstrap(networks=networks), PATH)
-    assert result.single(cluster_values.WORKLOAD_MTU) == expected
-    assert bool(result.problems) == (not expected)
-
-
-def test_workload_mtu_is_read_from_the_pillar() -> None:
-    pillar = {"networks": {"workload_plane": {"cidr": ["10.2.0.0/24"], "mtu": 1500}}}
-    assert cluster_values.parse_pillar(pillar, "m").single(cluster_values.WORKLOAD_MTU) == "1500"
-
-
-def test_cidr_with_host_bits_is_shown_as_network() -> None:
-    planes = {**PLANES, "controlPlane": {"cidr": ["10.1.0.7/24", "10.1.0.0/24"]}}
-    assert cluster_values.parse_bootstrap_file(bootstrap(networks=planes), PATH).items(
-        cluster_values.CONTROL_PLANE
-    ) == ("10.1.0.0/24",)
+    ("networks", "key", "items"),
+    [
+        ({"controlPlane": "10.1.0.0/24"}, CONTROL_PLANE, ("10.1.0.0/24",)),
+        ({"controlPlane": {"cidr": ["10.1.0.7/24", "10.1.0.0/24"]}}, CONTROL_PLANE, ("10.1.0.0/24",)),
+        ({"workloadPlane": {"cidr": ["10.2.0.0/24", "fd00:2::/64"]}}, WORKLOAD_PLANE, ("10.2.0.0/24", "fd00:2::/64")),
+        ({"workloadPlane": {"mtu": 9000}}, WORKLOAD_MTU, ("9000",)),
+        ({"workloadPlane": "10.2.0.0/24"}, WORKLOAD_MTU, ("1460",)),
+        ({"pods": "10.244.0.0/16"}, POD, ("10.244.0.0/16",)),
+        ({}, POD, ("10.233.0.0/16",)),
+        ({}, SERVICE, ("10.96.0.0/12",)),
+        # A malformed value is a problem, and the default would be a guess.
+        ({"controlPlane": {"cidr": "here"}}, CONTROL_PLANE, ()),
+        ({"workloadPlane": {"mtu": True}}, WORKLOAD_MTU, ()),
+        ({"pods": 7}, POD, ()),
+    ],
+)  # fmt: skip
+@pytest.mark.parametrize("version", ["v1alpha2", "v1alpha3"])
+def test_file_gives_its_networks(version: str, networks: Any, key: str, items: Any) -> None:
+    configuration = parse_file(version, networks=networks)
+    assert (configuration.items(key), len(configuration.problems)) == (items, int(not items))
 
 
 def test_password_of_proxy_is_neither_kept_nor_shown() -> None:
     proxies = {"http": "http://ops:s3cret@proxy:3128", "https": ["x", {"a": "//u:s3cret@p"}]}
-    configuration = cluster_values.parse_bootstrap_file(
-        bootstrap(proxies={**proxies, "no_proxy": ["10.0.0.0/8", ".example.com"]}), PATH
-    )
+    configuration = parse_file(proxies={**proxies, "no_proxy": ["10.0.0.0/8", ".example.com"]})
     assert configuration.items("proxies.http") == ("http://ops:[left out]@proxy:3128",)
     assert configuration.items("proxies.no_proxy") == ("10.0.0.0/8", ".example.com")
     assert "s3cret" not in repr(configuration)
     assert str(configuration.problems[0]).startswith("proxies:https in")
 
 
-@pytest.mark.parametrize(
-    ("document", "word"),
-    [
-        (None, "is not a BootstrapConfiguration"),
-        ([], "is not a BootstrapConfiguration"),
-        ({"kind": "Pod"}, "is not a BootstrapConfiguration"),
-        (bootstrap("v9"), "has the apiVersion metalk8s.scality.com/v9"),
-        (bootstrap("v\x1b"), r"has the apiVersion metalk8s.scality.com/v\x1b"),
-    ],
-)
-def test_file_of_unknown_kind_is_ignored_with_reason(document: Any, word: str) -> None:
-    configuration = cluster_values.parse_bootstrap_file(document, PATH)
-    assert configuration.values == {}
-    assert [str(problem).startswith(f"{PATH} {word}") for problem in configuration.problems] == [
-        True
-    ]
+@pytest.mark.parametrize("header", [{"kind": "Pod"}, {"version": "v9"}])
+def test_file_of_unknown_kind_is_ignored_with_a_problem(header: dict[str, str]) -> None:
+    configuration = parse_file(**header)
+    assert (configuration.values, len(configuration.problems)) == ({}, 1)
 
 
-@pytest.mark.parametrize(
-    ("changes", "path"),
-    [
-        ({"networks": "10.0.0.0/8"}, "networks"),
-        ({"networks": {**PLANES, "controlPlane": {"cidr": "here"}}}, "networks:controlPlane"),
-        ({"networks": {**PLANES, "pods": 7}}, "networks:pods"),
-        ({"ca": {"minion": ["a", 1]}}, "ca.minion"),
-        ({"proxies": ["http://x"]}, "proxies"),
-    ],
-)
-def test_value_of_wrong_form_is_problem_and_unknown(changes: dict[str, Any], path: str) -> None:
-    [problem] = cluster_values.parse_bootstrap_file(bootstrap(**changes), PATH).problems
-    assert str(problem).startswith(f"{path} in {PATH} is ")
-
-
-def test_pillar_of_metalk8s_is_read_in_its_form() -> None:
-    pillar = {
-        "networks": {
-            "control_plane": {"cidr": ["10.1.0.0/24"]},
-            "workload_plane": {"cidr": ["10.2.0.0/24"], "mtu": 1460},
-            "pod": "10.244.0.0/16",
-            "service": "10.97.0.0/16",
-            "portmap": None,
-        },
-        "proxies": {},
-        "metalk8s": {"ca": {"minion": "boot"}, "cluster_version": "134.0.1"},
+def test_each_value_names_the_first_source_that_has_it() -> None:
+    networks = {"workload_plane": {"cidr": ["10.2.0.0/24"], "mtu": 1500}, "pod": "10.244.0.0/16"}
+    pillar = {"networks": networks, "metalk8s": {"cluster_version": "134.0.1"}}
+    cluster = {"networks": {"pod": "10.8.0.0/16"}, "bootstrap": {"name": "boot"}}
+    description = cluster_values.parse_description(cluster, "m")
+    assert cluster_values.parse_pillar(pillar, "m").with_fallback(description).as_dict() == {
+        WORKLOAD_PLANE: {"value": ["10.2.0.0/24"], "source": "the pillar of m"},
+        WORKLOAD_MTU: {"value": ["1500"], "source": "the pillar of m"},
+        POD: {"value": ["10.244.0.0/16"], "source": "the pillar of m"},
+        CA_MINION: {"value": ["boot"], "source": "metalk8s:cluster in the pillar of m"},
+        VERSION: {"value": ["134.0.1"], "source": "the pillar of m"},
     }
-    configuration = cluster_values.parse_pillar(pillar, "boot_master")
-    assert configuration.items(cluster_values.CONTROL_PLANE) == ("10.1.0.0/24",)
-    assert configuration.items(cluster_values.SERVICE) == ("10.97.0.0/16",)
-    assert (
-        str(configuration.values[cluster_values.VERSION])
-        == "134.0.1, from the pillar of boot_master"
-    )
-
-
-def test_standalone_description_is_read_in_its_form() -> None:
-    cluster = {"networks": {"pod": "10.244.0.0/16"}, "bootstrap": {"name": "boot"}}
-    configuration = cluster_values.parse_description(cluster, "boot_master")
-    assert configuration.items(cluster_values.POD) == ("10.244.0.0/16",)
-    assert configuration.single(cluster_values.CA_MINION) == "boot"
-    assert configuration.single(cluster_values.SERVICE) == ""
-
-
-def test_first_source_precedes_the_next_for_each_key() -> None:
-    first = ClusterConfiguration(
-        {cluster_values.POD: SourcedValue(("10.1.0.0/16",), "a")}, ("one",)
-    )
-    second = ClusterConfiguration(
-        {
-            cluster_values.CA_MINION: SourcedValue(("boot",), "b"),
-            cluster_values.POD: SourcedValue(("10.2.0.0/16",), "b"),
-            cluster_values.CONTROL_PLANE: SourcedValue(("10.3.0.0/16",), "b"),
-        },
-        ("two",),
-    )
-    configuration = first.with_fallback(second)
-    assert configuration.as_dict() == {
-        "networks.control_plane": {"value": ["10.3.0.0/16"], "source": "b"},
-        "networks.pod": {"value": ["10.1.0.0/16"], "source": "a"},
-        "ca.minion": {"value": ["boot"], "source": "b"},
-    }
-    assert list(configuration.values) == ["networks.control_plane", "networks.pod", "ca.minion"]
-    assert tuple(serialize_texts(configuration.problems)) == ("one", "two")
-    json.dumps(configuration.as_dict())

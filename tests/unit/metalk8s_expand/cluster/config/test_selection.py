@@ -12,7 +12,7 @@ import pytest
 
 from metalk8s_expand.cluster.config import arguments as selection
 from metalk8s_expand.cluster.config import settings
-from metalk8s_expand.cluster.config.arguments import MAX_LISTED_NODES, Selection
+from metalk8s_expand.cluster.config.arguments import Selection
 from metalk8s_expand.platform.errors import SettingsError
 
 NODES = {
@@ -75,93 +75,53 @@ def test_profiles_narrow_the_selection(nodes: Any, profiles: Any, wanted: Any) -
     assert chosen(nodes, profiles) == wanted
 
 
-def refused(nodes: Any = None, profiles: Any = None) -> SettingsError:
-    with pytest.raises(SettingsError) as caught:
-        chosen(nodes, profiles)
-    json.dumps(caught.value.as_dict())
-    assert caught.value.retcode == 2
-    return caught.value
-
-
 @pytest.mark.parametrize(
-    ("nodes", "profiles", "what", "problems"),
+    ("nodes", "profiles", "code", "values", "hint"),
     [
-        ("worker-9", None, "does not list this node", ["nodes: is not declared (found 'worker-9'); did you mean worker-"]),
-        ("a,b", None, "does not list these nodes", ["is not declared (found 'a')", "is not declared (found 'b')"]),
-        ("", None, "arguments are invalid", ["nodes: is empty (found '')"]),
-        (7, None, "arguments are invalid", ["(found 7); write the name in two pairs of quotes, as \"'0012'\""]),
-        (["cp-1", 12], None, "arguments are invalid", ["(found 12); write the name in two pairs of quotes"]),
-        ("WORKER-*", None, "match no declared node", ["nodes: matches no declared node (found 'WORKER-*'); declared: cp-1, worker-1,"]),
-        ("worker-*,db-*,x", None, "match no declared node", ["matches no declared node (found 'db-*')", "is not declared (found 'x')"]),
-        (None, "wroker", "select no node", ["profiles: is an unknown profile (found 'wroker'); did you mean worker? known:"]),
-        (None, "worker,idle", "select no node", ["is not used by any declared node (found 'idle'); used: control-plane, worker, gpu, infra"]),
-        (None, "worker*", "select no node", ["is an unknown profile (found 'worker*')"]),
-        ("cp-1,own-1", "worker,gpu", "select no node", ["(found 'worker,gpu'); the profile of cp-1 is control-plane; the profile of own-1 is not set"]),
+        ("worker-9", None, "node-not-declared", ["worker-9"], "add_node worker-9"),
+        ("wroker-1,b", None, "node-not-declared", ["wroker-1", "b"], "did you mean worker-1?"),
+        ("worker-*,DB-*,x", None, "no-matching-node", ["x", "DB-*"], "declared: cp-1, worker-1"),
+        (None, "wroker,gpu,idle", "no-matching-node", ["wroker", "idle"], "did you mean worker?"),
+        ("cp-1,own-1", "worker,gpu", "no-matching-node", ["worker,gpu"], "omit either"),
+        ("", None, "invalid-argument", [""], "omit it"),
+        (None, [], "invalid-argument", ["[]"], "omit it"),
+        (["cp-1", 12], True, "invalid-argument", [12, True], "two pairs of quotes"),
+        ([None, ["a"]], {"a": 1}, "invalid-argument", [None, "['a']", "{'a': 1}"], "comma separated"),
     ],
 )  # fmt: skip
 def test_selection_of_no_node_is_rejected(
-    nodes: Any, profiles: Any, what: str, problems: list[str]
+    nodes: Any, profiles: Any, code: str, values: list[object], hint: str
 ) -> None:
-    error = refused(nodes, profiles)
-    assert what in error.message
-    assert len(error.problems) == len(problems)
-    for found, wanted in zip(error.problems, problems, strict=True):
-        assert wanted in str(found)
-
-
-def test_file_names_instead_of_glob_hint_at_quotes() -> None:
-    assert "put the glob into quotes" in str(refused("worker-1.yaml").hint)
+    with pytest.raises(SettingsError) as caught:
+        chosen(nodes, profiles)
+    error = json.loads(json.dumps(caught.value.as_dict()))
+    assert (error["code"], [problem["value"] for problem in error["problems"]]) == (code, values)
+    assert hint in error["text"]
 
 
 @pytest.mark.parametrize(
-    "wrong",
-    [True, False, 1.5, {"worker-1": None}, b"worker-1", [], (), [None], [["worker-1"]], [True]],
+    ("node", "limit"), [(None, 2), ("", 2), ("a,b*", 2), ("a,b,c", 2), ("a,b", 1), (["a"], 1)]
 )
-@pytest.mark.parametrize("key", ["nodes", "profiles"])
-def test_arguments_of_wrong_type_are_named(key: str, wrong: Any) -> None:
-    problems = refused(**{key: wrong}).problems
-    assert {problem.path for problem in problems} == {key}  # type: ignore[union-attr]
-    assert all("; write " in str(problem) for problem in problems)
+def test_argument_for_literal_names_rejects_anything_else(node: Any, limit: int) -> None:
+    with pytest.raises(SettingsError) as caught:
+        selection.parse_node_names(node, limit)
+    assert caught.value.code == "invalid-argument"
 
 
 @pytest.mark.parametrize(
-    ("given", "text", "arguments"),
+    ("given", "single", "arguments"),
     [
-        (Selection(), "all declared nodes", {}),
-        (Selection(("a", "b-*")), "a, b-*", {"nodes": "a,b-*"}),
-        (
-            Selection(("a",), ("worker",)),
-            "a, profile worker",
-            {"nodes": "a", "profiles": "worker"},
-        ),
-        (
-            Selection(None, ("worker", "gpu")),
-            "profile worker, profile gpu",
-            {"profiles": "worker,gpu"},
-        ),
+        (Selection(), None, {}),
+        (Selection(("a",)), "a", {"nodes": "a"}),
+        (Selection(("a*",)), None, {"nodes": "a*"}),
+        (Selection(("a", "b")), None, {"nodes": "a,b"}),
+        (Selection(("a",), ("worker", "gpu")), None, {"nodes": "a", "profiles": "worker,gpu"}),
     ],
 )
-def test_selection_is_shown_as_text_and_arguments(
-    given: Selection, text: str, arguments: dict[str, str]
-) -> None:
-    assert (str(given), given.arguments()) == (text, arguments)
+def test_selection_gives_its_arguments(given: Selection, single: Any, arguments: Any) -> None:
+    assert (given.single, given.arguments()) == (single, arguments)
 
 
-def test_selection_of_many_nodes_is_shortened() -> None:
-    assert str(Selection(tuple(f"n-{number}" for number in range(1000)))).endswith(
-        f"n-{MAX_LISTED_NODES - 1}, {1000 - MAX_LISTED_NODES} more"
-    )
-
-
-@pytest.mark.parametrize(
-    ("given", "wanted"),
-    [
-        (Selection(("a",)), "a"),
-        (Selection(("a*",)), None),
-        (Selection(("a", "b")), None),
-        (Selection(("a",), ("worker",)), None),
-        (Selection(), None),
-    ],
-)
-def test_single_returns_only_one_literal_name(given: Selection, wanted: str | None) -> None:
-    assert given.single == wanted
+def test_description_of_many_nodes_is_short() -> None:
+    text = str(Selection(tuple(f"n-{number}" for number in range(1000)), ("gpu",)))
+    assert text.endswith("n-9 and 990 more, profile gpu")

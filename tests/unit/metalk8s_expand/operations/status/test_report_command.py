@@ -93,7 +93,7 @@ def test_trace_is_json_on_a_terminal_and_for_programs(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("format_name", "content", "problem"),
     [("pdf", False, "format is 'pdf': use text, html or trace"),
-     ("trace", True, "content=True needs format=html"), ("html", "no", "content is 'no'")],
+     ("trace", True, "content=True needs format=html"), ("html", "no", "content: is not a boolean")],
 )  # fmt: skip
 def test_wrong_format_is_rejected(
     tmp_path: Path, format_name: str, content: Any, problem: str
