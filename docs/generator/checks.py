@@ -9,10 +9,11 @@ from __future__ import annotations
 import inspect
 import re
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
 from docs.generator.markdown import format_table
-from metalk8s_expand.cluster.config.preflight import DESCRIPTIONS, RANGES, Thresholds
+from docs.generator.pillar import render_thresholds
+from metalk8s_expand.cluster.config.preflight import THRESHOLD_KEYS
 from metalk8s_expand.deployments.metalk8s import host_profile as metalk8s
 from metalk8s_expand.deployments.standalone import host_profile as standalone
 from metalk8s_expand.operations.preflight import findings
@@ -42,7 +43,7 @@ def describe_requirement(name: str) -> str:
 
 
 def render_checks() -> str:
-    return "\n".join([_checks(), _limits(), _thresholds(), _disk_space(), DUPLICATE_HOSTS])
+    return "\n".join([_checks(), _limits(), render_thresholds(), _disk_space(), DUPLICATE_HOSTS])
 
 
 def _checks() -> str:
@@ -52,8 +53,8 @@ def _checks() -> str:
         severity = "error or warning" if "Severity.WARNING" in source else "error"
         keys = [
             f"`{key}`"
-            for key in RANGES
-            if f"thresholds.{key}" in source or f"`{name}`" in DESCRIPTIONS[key]
+            for key, limit in THRESHOLD_KEYS.items()
+            if f"thresholds.{key}" in source or f"`{name}`" in limit.description
         ]
         text = describe_requirement(name)
         rows.append((f"`{name}`", severity, text[:1].upper() + text[1:], ", ".join(keys)))
@@ -81,20 +82,6 @@ def _limits() -> str:
     )
     table = format_table(("Check", "Limits"), rows)
     return f"### Limits of the checks\n\n{introduction}\n\n{table}"
-
-
-def _thresholds() -> str:
-    rows = []
-    for key, (least, most) in RANGES.items():
-        value = getattr(Thresholds(), key)
-        shown = (
-            ", ".join(f"{role} {number}" for role, number in value.items())
-            if isinstance(value, Mapping)
-            else str(value)
-        )
-        rows.append((f"`{key}`", shown, f"{least} to {most}", DESCRIPTIONS[key]))
-    table = format_table(("Threshold", "Default", "Range", "Meaning"), rows)
-    return f"### Thresholds\n\nSet these under `preflight:thresholds`.\n\n{table}"
 
 
 def _disk_space() -> str:

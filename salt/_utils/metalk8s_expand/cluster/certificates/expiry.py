@@ -19,11 +19,8 @@ from metalk8s_expand.platform.messages import (
     serialize_commands,
     to_problem,
 )
-from metalk8s_expand.platform.parsing import scalars
-from metalk8s_expand.platform.parsing.reader import Reader
 
 DAY_S = 86_400
-MAX_THRESHOLD_DAYS = 3_650
 # The node and the purpose of the Salt master's own client certificate. No Node can have this name.
 MASTER = "(this master)"
 KUBECONFIG = "kubeconfig"
@@ -90,19 +87,6 @@ class ExpiryThresholds:
     error: int = 7
     # A certificate with fewer days left causes a warning.
     warning: int = 30
-
-
-def parse_expiry_thresholds(reader: Reader) -> ExpiryThresholds:
-    defaults = ExpiryThresholds()
-    parse_days = scalars.integer(0, MAX_THRESHOLD_DAYS)
-    error_days = reader.take("error_days", parse_days, defaults.error)
-    warning_days = reader.take("warning_days", parse_days, defaults.warning)
-    if warning_days < error_days:
-        hint = f"write at least {error_days}, the value of error_days"
-        path = reader.get_path("warning_days")
-        reader.add_problem(path, warning_days, "is smaller than error_days", hint)
-    reader.finish()
-    return ExpiryThresholds(error_days, warning_days)
 
 
 @dataclass(frozen=True)

@@ -132,12 +132,6 @@ class Thresholds:
 
 
 THRESHOLD_KEYS = list_keys(Thresholds)
-DESCRIPTIONS = {name: key.description for name, key in THRESHOLD_KEYS.items()}
-_LIMITS: Mapping[str, Any] = {
-    name: key.shape[MASTER].shape if isinstance(key.shape, Mapping) else key.shape
-    for name, key in THRESHOLD_KEYS.items()
-}
-RANGES = {name: (limits.low, limits.high) for name, limits in _LIMITS.items()}
 
 
 def build_thresholds(section: Section) -> Thresholds:

@@ -63,9 +63,7 @@ class NextBootCheck:
         )
 
     def _check(self, host: CheckContext) -> Iterator[Finding]:
-        skipped = set(self._settings.get_skipped_checks(host.name))
-        if self._facts.accepts_swap:
-            skipped.add(CheckName.SWAP)
+        skipped = self._settings.get_skipped_checks(host.name)
         for check in CHECKS:
             if check not in skipped and (failure := run_check(host, check.value)):
                 yield Finding.from_failure(host.name, check.value, failure)

@@ -97,7 +97,6 @@ class Integer:
         raise InvalidValueError(message, f"write a number from {self.low} to {self.high}")
 
 
-integer = Integer
 port = Integer(1, 65535)
 text = Pattern(r"\s*\S[\s\S]*", "a string", "write a string that is not empty")
 # It must not look like an ssh option, or contain anything that salt-ssh's shell expands.
