@@ -14,7 +14,7 @@ from metalk8s_expand.cluster.config.preflight import THRESHOLD_KEYS, Thresholds
 from metalk8s_expand.cluster.config.settings import KEYS, PILLAR
 from metalk8s_expand.cluster.nodes.roles import DECLARABLE
 from metalk8s_expand.platform.parsing import scalars
-from metalk8s_expand.platform.parsing.reader import Entries, Key, Keys, ListOf, OneOf, Shape
+from metalk8s_expand.platform.parsing.reader import Entries, Key, KeyTable, ListOf, OneOf, Shape
 
 SCHEMA = ROOT / "pillar" / "metalk8s_expand.schema.json"
 EXAMPLE = ROOT / "pillar" / "metalk8s_expand.sls"
@@ -145,7 +145,7 @@ def render_thresholds() -> str:
     return f"### Thresholds\n\nSet these under `preflight:thresholds`.\n\n{table}"
 
 
-def _list_rows(keys: Keys, prefix: str) -> Iterator[tuple[str, str, str]]:
+def _list_rows(keys: KeyTable, prefix: str) -> Iterator[tuple[str, str, str]]:
     for name, key in keys.items():
         facts = _name_shape(key.shape)
         if key.if_missing:

@@ -16,7 +16,14 @@ from metalk8s_expand.cluster.nodes.roles import PROFILES, Profile, Taint
 from metalk8s_expand.cluster.nodes.spec import DEFAULT_KEY_DIRECTORY, KEY_NAME, NodeSpec, SshSpec
 from metalk8s_expand.cluster.nodes.ssh_annotations import ROSTER_KEYS
 from metalk8s_expand.platform.parsing import scalars
-from metalk8s_expand.platform.parsing.reader import Entries, Key, ListOf, OneOf, Problems, Section
+from metalk8s_expand.platform.parsing.reader import (
+    Entries,
+    Key,
+    ListOf,
+    OneOf,
+    ParsedMapping,
+    Problems,
+)
 from metalk8s_expand.platform.parsing.scalars import Except
 
 # The kubelet or this project sets these labels and would overwrite a value from the pillar.
@@ -60,7 +67,7 @@ def parse_taint(value: object) -> Taint:
     if isinstance(value, str):
         return Taint(roles.format_label_key(ROLE(value)))
     problems: Problems = []
-    taint = Section(TAINT_KEYS, value, "taint", problems)
+    taint = ParsedMapping(TAINT_KEYS, value, "taint", problems)
     if problems:
         causes = ", and ".join(f"{problem.path} {problem.message}" for problem in problems[:3])
         raise scalars.InvalidValueError(f"is invalid, because {causes}", str(problems[0].hint))
@@ -170,7 +177,7 @@ class NodeDefaults:
 
 
 def build_defaults(
-    section: Section, custom_profiles: Mapping[str, Section], key_directory: str
+    section: ParsedMapping, custom_profiles: Mapping[str, ParsedMapping], key_directory: str
 ) -> NodeDefaults:
     profiles = dict(PROFILES)
     for name, entry in custom_profiles.items():
@@ -186,7 +193,7 @@ def build_defaults(
     )
 
 
-def build_node(name: str, entry: Section, defaults: NodeDefaults) -> NodeSpec:
+def build_node(name: str, entry: ParsedMapping, defaults: NodeDefaults) -> NodeSpec:
     """If the entry has problems, the node is incomplete and must not be used."""
     profile = _choose_profile(entry, defaults)
     address = entry["address"] or ""
@@ -205,7 +212,7 @@ def build_node(name: str, entry: Section, defaults: NodeDefaults) -> NodeSpec:
     )
 
 
-def _choose_profile(entry: Section, defaults: NodeDefaults) -> Profile:
+def _choose_profile(entry: ParsedMapping, defaults: NodeDefaults) -> Profile:
     """An entry that sets ``roles`` and ``taints`` itself gets a profile with an empty name."""
     name = entry.narrow("profile", OneOf(tuple(defaults.profiles))) or defaults.profile
     if "roles" in entry.given or "taints" in entry.given:
@@ -222,7 +229,7 @@ def _choose_profile(entry: Section, defaults: NodeDefaults) -> Profile:
     return Profile("", entry["roles"], entry["taints"])
 
 
-def _inherit_ssh(section: Section, base: SshSpec, key_directory: str, host: str) -> SshSpec:
+def _inherit_ssh(section: ParsedMapping, base: SshSpec, key_directory: str, host: str) -> SshSpec:
     values = {**vars(base), "host": host}
     for name in section.given.keys() & section.values.keys():
         value = section[name]

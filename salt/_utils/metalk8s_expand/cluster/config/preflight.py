@@ -8,7 +8,14 @@ from typing import Any
 
 from metalk8s_expand.cluster.nodes.roles import DECLARABLE, ETCD, MASTER
 from metalk8s_expand.platform.enums import StrEnum
-from metalk8s_expand.platform.parsing.reader import Key, ListOf, OneOf, Section, list_keys, setting
+from metalk8s_expand.platform.parsing.reader import (
+    Key,
+    ListOf,
+    OneOf,
+    ParsedMapping,
+    list_keys,
+    setting,
+)
 from metalk8s_expand.platform.parsing.scalars import Integer
 
 _SIZE = Integer(0, 1_000_000_000)
@@ -134,9 +141,9 @@ class Thresholds:
 THRESHOLD_KEYS = list_keys(Thresholds)
 
 
-def build_thresholds(section: Section) -> Thresholds:
+def build_thresholds(section: ParsedMapping) -> Thresholds:
     values: dict[str, Any] = {
-        name: value.values if isinstance(value, Section) else value
+        name: value.values if isinstance(value, ParsedMapping) else value
         for name, value in section.values.items()
     }
     limits = Thresholds(**values)

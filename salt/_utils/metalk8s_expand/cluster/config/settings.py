@@ -21,8 +21,8 @@ from metalk8s_expand.platform.parsing.reader import (
     Entries,
     Key,
     OneOf,
+    ParsedMapping,
     Problems,
-    Section,
     join_names,
     list_keys,
     setting,
@@ -220,9 +220,9 @@ def parse(pillar: object) -> Settings:
 def parse_with_problems(pillar: object) -> tuple[Settings, Problems]:
     """Parse the declaration without raising. Invalid values are replaced with defaults."""
     problems: Problems = []
-    top = Section(KEYS, pillar, PILLAR, problems)
+    top = ParsedMapping(KEYS, pillar, PILLAR, problems)
     defaults = node_entry.build_defaults(top["defaults"], top["profiles"], top["key_directory"])
-    entries: Mapping[str, Section] = top["nodes"]
+    entries: Mapping[str, ParsedMapping] = top["nodes"]
     skips = {name: entry["preflight"]["skip"] for name, entry in entries.items()}
     _check_families(top["networks"])
     settings = Settings(
@@ -257,13 +257,13 @@ def parse_valid_nodes(pillar: object) -> tuple[Settings, Problems]:
     return replace(settings, nodes=nodes), problems
 
 
-def _check_families(networks: Section) -> None:
+def _check_families(networks: ParsedMapping) -> None:
     pod, service = networks["pod_cidr"], networks["service_cidr"]
     if pod and service and (problem := addresses.find_family_problem(service, "Pod", pod)):
         networks.reject("service_cidr", problem, "write networks of one family")
 
 
-def _build_expiry_thresholds(section: Section) -> ExpiryThresholds:
+def _build_expiry_thresholds(section: ParsedMapping) -> ExpiryThresholds:
     error, warning = section["error_days"], section["warning_days"]
     if warning < error:
         section.reject("warning_days", "is smaller than error_days", f"write at least {error}")
@@ -301,7 +301,7 @@ def with_node(settings: Settings, name: str, overrides: Mapping[str, object]) ->
         return settings
     problems: Problems = []
     try_parse(scalars.node_name, name, "add_node", problems)
-    entry = Section(NODE_KEYS, given, f"add_node:{name}", problems)
+    entry = ParsedMapping(NODE_KEYS, given, f"add_node:{name}", problems)
     node = replace(node_entry.build_node(name, entry, settings.defaults), arguments=given)
     if name in settings.nodes:
         hint = "change it there, or omit the arguments"

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.platform.parsing import scalars
-from metalk8s_expand.platform.parsing.reader import Section, setting
+from metalk8s_expand.platform.parsing.reader import ParsedMapping, setting
 
 # MetalK8s mounts /var/cache/salt into its Salt master, so the directory outlives the container. It
 # is not in etcd's data directory, which is deleted with the member, and not in the master's cache,
@@ -65,7 +65,7 @@ class SnapshotSettings:
     )
 
 
-def build_settings(section: Section) -> SnapshotSettings:
+def build_settings(section: ParsedMapping) -> SnapshotSettings:
     settings = SnapshotSettings(**section.values)
     for key, path in (("directory", settings.directory), ("copy_to", settings.copy_to)):
         if path and _is_inside(path, ETCD_DATA_DIRECTORY):

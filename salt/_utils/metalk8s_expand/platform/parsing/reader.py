@@ -27,9 +27,9 @@ MAX_SUGGESTIONS = 10
 _WORDS = re.compile(r"[\w-]+( *, *[\w-]+)*")
 
 Problems = list[InvalidField]
-Keys: TypeAlias = "Mapping[str, Key]"
+KeyTable: TypeAlias = "Mapping[str, Key]"
 # A nested table, a mapping with free names, a list, or the parser of a single value.
-Shape: TypeAlias = "Keys | Entries | ListOf | Callable[[object], object]"
+Shape: TypeAlias = "KeyTable | Entries | ListOf | Callable[[object], object]"
 
 
 @dataclass(frozen=True)
@@ -85,7 +85,7 @@ def list_keys(settings_class: Any) -> dict[str, Key]:
     return {field.name: field.metadata[Key] for field in fields if Key in field.metadata}
 
 
-class Section:
+class ParsedMapping:
     """A mapping that has been checked against a table. Mistakes are appended to ``problems``.
 
     ``section[name]`` is the parsed value of any key of the table, or its default. ``given`` has
@@ -93,7 +93,7 @@ class Section:
     node leaves a bare ``nodes:``.
     """
 
-    def __init__(self, keys: Keys, value: object, path: str, problems: Problems) -> None:
+    def __init__(self, keys: KeyTable, value: object, path: str, problems: Problems) -> None:
         mapping = _read_mapping(value, path, problems)
         self._path = path
         self._problems = problems
@@ -155,7 +155,7 @@ def _read(key: Key, value: object, path: str, problems: Problems) -> object:
             for name, entry in _read_mapping(value, path, problems).items()
             if try_parse(shape.name, name, f"{path}:{name}", problems)
         }
-    return Section(shape, value, path, problems)
+    return ParsedMapping(shape, value, path, problems)
 
 
 def _read_mapping(value: object, path: str, problems: Problems) -> Mapping[Any, object]:
