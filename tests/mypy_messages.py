@@ -20,7 +20,7 @@ MESSAGE_CLASSES = (
     "metalk8s_expand.platform.messages.Command",
     "metalk8s_expand.platform.messages.Hint",
     "metalk8s_expand.platform.messages.Message",
-    "metalk8s_expand.platform.messages.Problem",
+    "metalk8s_expand.platform.messages.Notice",
 )
 FLATTENED = ErrorCode("flattened-message", "Keep messages out of plain strings", "General")
 # mypy turns each field of an f-string into a call of ``format``. This is the template of {x!s}.

@@ -22,7 +22,7 @@ from metalk8s_expand.commands.boundary import runner_boundary
 from metalk8s_expand.platform.console.salt_output import build_printable_result
 from metalk8s_expand.platform.console.text import Block, Segment, build_paragraph
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.messages import Problem
+from metalk8s_expand.platform.messages import Notice
 
 def failed():
     document = [Block(build_paragraph("run 1 ", Segment("FAILED", "bad"), ": " + "word " * 20))]
@@ -31,7 +31,7 @@ def failed():
 @runner_boundary(lambda: __context__, lambda: {**__opts__, "fun": "metalk8s_expand.x"})
 def refused():
     problems = [
-        Problem("unreachable", f"no answer from 192.0.2.{n}", f"w-{n:03}", f"node w-{n:03}: ")
+        Notice("unreachable", f"no answer from 192.0.2.{n}", f"w-{n:03}", f"node w-{n:03}: ")
         for n in range(300)
     ]
     raise UnreachableError("no host answers", problems=problems, hint="start them", log="/log")

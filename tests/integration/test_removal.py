@@ -29,7 +29,7 @@ from metalk8s_expand.operations.removal.request import RemovalOptions, RemovalRe
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import ConflictError, QuorumError
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.messages import Problem
+from metalk8s_expand.platform.messages import Notice
 from metalk8s_expand.runs import context
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.output.lines import NOTHING_TO_DO
@@ -76,7 +76,7 @@ def test_dead_member_is_removed_and_second_removal_is_rejected(trio: list[Host])
     eventually("two healthy voters", is_up(leader, [leader, second]))
 
 
-def guard(etcd: Any, host: Host) -> list[Problem]:
+def guard(etcd: Any, host: Host) -> list[Notice]:
     """Return the problems that the guard reports right before the change."""
     members = etcd.members()
     [member] = [member for member in members if member.name == host.name]

@@ -23,12 +23,12 @@ EXPLAINED_EXPRESSIONS = {
 }
 DEFINITIONS = """
 @dataclass
-class Problem:
+class Notice:
     message: str
     code: str
 
 def label(code, name):
-    return Problem(name, code)
+    return Notice(name, code)
 """
 
 
@@ -62,7 +62,7 @@ def test_no_code_is_computed(product: Scan) -> None:
     "source",
     [
         'raise Error("text", code="a-b")',
-        'Problem("text", "a-b")',
+        'Notice("text", "a-b")',
         'problems.label("a-b", "w-1")',
         'DOWN_CODE = "a-b"\nError(code=DOWN_CODE)',
         'Error(code=error.code if error else "a-b")',
@@ -70,7 +70,7 @@ def test_no_code_is_computed(product: Scan) -> None:
         'class BlockerCode(StrEnum):\n    DOWN = "a-b"',
         'def fail(text, code="a-b", *, node=None): ...',
         'result = {"code": "a-b", "exit_code": "1"}',
-        'kinds = (("a-b", "roles"),)\n[Problem(noun, code) for code, noun in kinds]',
+        'kinds = (("a-b", "roles"),)\n[Notice(noun, code) for code, noun in kinds]',
     ],
 )
 def test_scan_finds_a_code(source: str) -> None:
@@ -83,7 +83,7 @@ def test_scan_finds_a_code(source: str) -> None:
     "source",
     [
         'Error(code=f"{step}-failed")',
-        'Problem("text", DOWN)',
+        'Notice("text", DOWN)',
         "code = BY_CAUSE[cause]",
         "for code, text in list_problems(): ...",
     ],

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import salt.exceptions
 
-from metalk8s_expand.platform.messages import Problem
+from metalk8s_expand.platform.messages import Notice
 from metalk8s_expand.runs.steps import StepName
 from metalk8s_expand_shim import wire
 
@@ -16,7 +16,7 @@ from metalk8s_expand_shim import wire
 def test_values_arrive_as_built_in_types():
     day = datetime.date(2026, 1, 2)
     value = OrderedDict(
-        step=StepName.DEPLOY, notes=(Problem("a", "text"),), path=Path("/x"), day=day
+        step=StepName.DEPLOY, notes=(Notice("a", "text"),), path=Path("/x"), day=day
     )
 
     data = pickle.dumps(wire.to_plain(value))

@@ -18,7 +18,7 @@ from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN, MERGE_PATCH
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import PodObject, format_micro_time, get_name
-from metalk8s_expand.platform.messages import Problem, to_problem
+from metalk8s_expand.platform.messages import Notice, to_notice
 
 DEPLOYMENT = "/apis/apps/v1/namespaces/kube-system/deployments/coredns"
 RESTARTED_AT = "kubectl.kubernetes.io/restartedAt"
@@ -56,17 +56,17 @@ def may_restart(kube: Kube) -> bool:
     return True
 
 
-def find_rollout_problems(kube: Kube) -> list[Problem]:
+def find_rollout_problems(kube: Kube) -> list[Notice]:
     """Return why a restart or an eviction is not complete, or nothing once the new Pods run."""
     deployment = kube.get(DEPLOYMENT) or {}
     metadata = deployment.get("metadata") or {}
     status = deployment.get("status") or {}
     if status.get("observedGeneration", 0) < metadata.get("generation", 0):
-        return [to_problem("the restart of CoreDNS has not started yet")]
+        return [to_notice("the restart of CoreDNS has not started yet")]
     if status.get("updatedReplicas", 0) < status.get("replicas", 0):
-        return [to_problem("CoreDNS still has Pods from before its restart")]
+        return [to_notice("CoreDNS still has Pods from before its restart")]
     return [
-        to_problem(f"Pod {get_name(pod)} is not Ready")
+        to_notice(f"Pod {get_name(pod)} is not Ready")
         for pod in _list_staying_replicas(kube)
         if not is_up(pod)
     ]

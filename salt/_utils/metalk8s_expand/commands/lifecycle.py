@@ -213,7 +213,7 @@ def _execute(ctx: CommandContext, action: Action, settings: Settings, run: RunCo
     try:
         result = result.with_notes(*waiting_hosts.suspend(run, settings))
     except ExpandError as error:
-        result = result.with_notes(error.as_problem).with_failure(error)
+        result = result.with_notes(error.as_notice).with_failure(error)
     result = _add_losses(run, result)
 
     cluster = {"before": result.cluster_before, "after": None}

@@ -25,7 +25,7 @@ from metalk8s_expand.platform.errors import (
     SettingsError,
     UnreachableError,
 )
-from metalk8s_expand.platform.messages import Hint, to_problem
+from metalk8s_expand.platform.messages import Hint, to_notice
 from metalk8s_expand.platform.parsing.reader import suggest
 from metalk8s_expand.platform.remote import read_logs
 from metalk8s_expand.platform.salt import orchestration_result
@@ -59,7 +59,7 @@ def logs(ctx: CommandContext, node: object, lines: object) -> Result:
                 "cannot read its logs over Salt or SSH",
                 code="logs-unavailable",
                 node=name,
-                problems=list(map(to_problem, reasons)),
+                problems=list(map(to_notice, reasons)),
                 hint=error.hint or build_ssh_hint(name),
                 log=error.log,
                 cause=error.cause,

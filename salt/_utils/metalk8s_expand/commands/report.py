@@ -10,7 +10,7 @@ from metalk8s_expand.cluster.config import arguments
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.platform.errors import ExpandError, SettingsError, UnreachableError
-from metalk8s_expand.platform.messages import Hint, build_command, to_problem
+from metalk8s_expand.platform.messages import Hint, build_command, to_notice
 from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.runs.journal.reader import read_journal
@@ -31,7 +31,7 @@ def report(
     report_format = scalars.find_word(format_name or "text", FORMATS)
     if report_format is None or (content and report_format != "html"):
         unknown = f"format is {format_name!r}: use text, html or trace"
-        problem = to_problem("content=True needs format=html" if report_format else unknown)
+        problem = to_notice("content=True needs format=html" if report_format else unknown)
         raise SettingsError(INVALID_ARGUMENTS_MESSAGE, problems=[problem])
 
     run_id, data = _read_report(ctx, run)

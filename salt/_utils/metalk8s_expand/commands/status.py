@@ -39,7 +39,7 @@ from metalk8s_expand.operations.status.results import Status, serialize_problems
 from metalk8s_expand.platform.console.salt_output import adapt_text
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.kubernetes.client import find_kubeconfig
-from metalk8s_expand.platform.messages import Hint, Problem, to_problem
+from metalk8s_expand.platform.messages import Hint, Notice, to_notice
 from metalk8s_expand.platform.salt.master import find_ignored_options
 from metalk8s_expand.platform.salt.pillar import PILLAR_KEY, read_master_pillar
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION
@@ -96,7 +96,7 @@ def status(
 
 def _read_configuration(
     ctx: CommandContext,
-) -> tuple[Settings, ClusterConfiguration, list[Problem], SettingsError | None]:
+) -> tuple[Settings, ClusterConfiguration, list[Notice], SettingsError | None]:
     """A mistake in the declaration must not hide the cluster, so it is returned, not raised."""
     declared, pillar, error = read_valid_declaration(ctx.opts)
     if error is None and PILLAR_KEY not in pillar:
@@ -107,11 +107,11 @@ def _read_configuration(
     warnings = [
         *found.problems,
         *find_ignored_options(ctx.opts),
-        *(to_problem(Hint(field)) for field in find_contradictions(declared, found)),
+        *(to_notice(Hint(field)) for field in find_contradictions(declared, found)),
         *unverified_hosts.find_warnings(ctx.opts, declared, declared.nodes.values()),
     ]
     if vulnerability := supported.describe_vulnerability():
-        warnings.append(to_problem(vulnerability))
+        warnings.append(to_notice(vulnerability))
     values = list_declared_values(declared).with_fallback(found)
     return fill_defaults(declared, found), values, warnings, error
 
@@ -120,7 +120,7 @@ def _read_status(
     ctx: CommandContext,
     settings: Settings,
     asks_minions: bool,
-    warnings: list[Problem],
+    warnings: list[Notice],
     error: SettingsError | None,
 ) -> tuple[Status, Result]:
     """Return the state of the cluster for the text, and as JSON."""

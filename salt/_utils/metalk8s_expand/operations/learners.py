@@ -33,11 +33,11 @@ from metalk8s_expand.platform.errors import (
 )
 from metalk8s_expand.platform.messages import (
     Hint,
-    Problem,
+    Notice,
     Text,
     join_hints,
     label_with_node,
-    to_problem,
+    to_notice,
 )
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.record import JournalRecord
@@ -130,7 +130,7 @@ class Learner:
         self._is_removed = False
         self.is_voter = False
         # Why the last attempt did not promote it.
-        self._reasons: Sequence[Problem] = ()
+        self._reasons: Sequence[Notice] = ()
 
     def find_member(self) -> Member | None:
         """Return the etcd member at this node's peer URL, or None. Its health is not queried."""
@@ -139,7 +139,7 @@ class Learner:
     def wait_until_safe_to_add(self) -> Task[None]:
         """Wait until etcd can add this member without risk to its quorum, or raise QuorumError."""
 
-        def find_problems() -> list[Problem]:
+        def find_problems() -> list[Notice]:
             return quorum.find_add_problems(self._etcd.members(), self._name, self._peer_url)
 
         run = self._run
@@ -180,7 +180,7 @@ class Learner:
         try:
             result = self._try_to_promote()
         except ExpandError as error:
-            result = Pending((to_problem(error.summary),))
+            result = Pending((to_notice(error.summary),))
         if isinstance(result, Pending):
             if result.reasons != self._reasons:
                 log.debug("learner %s is not promoted yet: %r", self._name, result.reasons)
@@ -228,7 +228,7 @@ class Learner:
 
     def remove(self, reason: str) -> Text | None:
         """Remove the learner, but never a voter. Return a description, or None if there is none."""
-        self._reasons = (to_problem(reason),)
+        self._reasons = (to_notice(reason),)
         outcome = self._remove()
         self._run.journal.forget_learner(self._name)
         return outcome
@@ -261,7 +261,7 @@ class Learner:
         try:
             return try_add(self._etcd, self._name, self._peer_url, ensure_can_add)
         except UnreachableError as error:
-            return Pending((to_problem(error.summary),))
+            return Pending((to_notice(error.summary),))
 
     def _try_to_promote(self) -> bool | Pending:
         # First check with a single request whether the learner has started, because the safety
@@ -272,9 +272,9 @@ class Learner:
         if address := self._find_other_address():
             # The deployment is about to add a voter at that address, which this learner would
             # block.
-            self._reasons = (to_problem(f"the node is deployed at {address}"),)
+            self._reasons = (to_notice(f"the node is deployed at {address}"),)
             self._run.progress(self._name, PROGRESS_LABEL, self._remove() or "")
-        return Pending((to_problem(f"etcd member {member.display_name} has not started"),))
+        return Pending((to_notice(f"etcd member {member.display_name} has not started"),))
 
     def _build_add_wait(self) -> Wait:
         return Wait(

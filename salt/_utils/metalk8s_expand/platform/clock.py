@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from metalk8s_expand.platform.errors import DeadlineError, ExpandError
-from metalk8s_expand.platform.messages import Problem, Text, to_problem
+from metalk8s_expand.platform.messages import Notice, Text, to_notice
 from metalk8s_expand.platform.sanitize import sanitize
 
 log = logging.getLogger(__name__)
@@ -88,9 +88,9 @@ class Wait:
     # The next six fields describe the error that is raised on timeout.
     node: str | None = None
     # A function receives the error's problems.
-    hint: Text | Callable[[Sequence[Problem]], Text | None] | None = None
+    hint: Text | Callable[[Sequence[Notice]], Text | None] | None = None
     # Turns the last reasons into the error's problems. It may make requests too costly to poll.
-    explain: Callable[[Sequence[Problem]], Sequence[Problem]] = tuple
+    explain: Callable[[Sequence[Notice]], Sequence[Notice]] = tuple
     log: Text | None = None
     error: type[ExpandError] = DeadlineError
     code: str | None = None
@@ -103,7 +103,7 @@ class Pending:
     """Returned by a polled function to say "not yet", so that ``poll`` calls it again."""
 
     # Why the condition is not met yet.
-    reasons: Sequence[Problem]
+    reasons: Sequence[Notice]
     # If set, this is raised on timeout instead of the error of the ``Wait``.
     error: ExpandError | None = None
 
@@ -145,7 +145,7 @@ def poll(wait: Wait, attempt: Callable[[], Result | Pending], clock: Clock) -> T
 
 
 def poll_problems(
-    wait: Wait, problems: Callable[[], Sequence[Problem]], clock: Clock
+    wait: Wait, problems: Callable[[], Sequence[Notice]], clock: Clock
 ) -> Task[float]:
     """Poll the reasons why a condition is not met until there are none. Return the seconds taken.
 
@@ -173,19 +173,19 @@ def retry(wait: Wait, attempt: Callable[[], Result | Pending], clock: Clock) -> 
         except ExpandError as error:
             if not error.retry:
                 raise
-            return Pending((to_problem(error.summary),))
+            return Pending((to_notice(error.summary),))
 
     return (yield from poll(wait, attempt_once, clock))
 
 
-def collect_problems(problems: Callable[[], Sequence[Problem]]) -> tuple[Problem, ...]:
+def collect_problems(problems: Callable[[], Sequence[Notice]]) -> tuple[Notice, ...]:
     """Call ``problems``. A retryable error, as from a restarting API server, counts as one."""
     try:
         return tuple(problems())
     except ExpandError as error:
         if not error.retry:
             raise
-        return (to_problem(error.summary),)
+        return (to_notice(error.summary),)
 
 
 def call_while_waiting(task: Task[Result], callback: Callable[[], object]) -> Task[Result]:
@@ -220,7 +220,7 @@ def poll_until(wait: Wait, attempt: Callable[[], Result | Pending], clock: Clock
     return run_task(poll(wait, attempt, clock), clock)
 
 
-def wait_until(wait: Wait, problems: Callable[[], Sequence[Problem]], clock: Clock) -> float:
+def wait_until(wait: Wait, problems: Callable[[], Sequence[Notice]], clock: Clock) -> float:
     """Block until ``poll_problems`` has finished."""
     return run_task(poll_problems(wait, problems, clock), clock)
 

@@ -14,12 +14,12 @@ from metalk8s_expand.platform.messages import (
     RUNNER_PREFIX,
     Command,
     Hint,
-    Problem,
-    ProblemData,
+    Notice,
+    NoticeData,
     Text,
     join_hints,
     serialize_commands,
-    to_problem,
+    to_notice,
 )
 from metalk8s_expand.platform.remote.redact_logs import redact
 from metalk8s_expand.platform.sanitize import (
@@ -62,7 +62,7 @@ class ErrorData(TypedDict):
     commands: list[str]
     job: str | None
     problems: list[InvalidFieldData | str]
-    problem_details: list[ProblemData]
+    problem_details: list[NoticeData]
     text: str
 
 
@@ -120,10 +120,10 @@ def _sanitize_hint(text: str) -> str:
     return escape_control_chars(redact(text))
 
 
-def _serialize_details(problem: InvalidField | Problem) -> ProblemData:
-    if isinstance(problem, Problem):
+def _serialize_details(problem: InvalidField | Notice) -> NoticeData:
+    if isinstance(problem, Notice):
         return problem.as_dict()
-    details = Problem("invalid-field", problem.message).as_dict()
+    details = Notice("invalid-field", problem.message).as_dict()
     return {**details, "commands": serialize_commands(problem)}
 
 
@@ -148,7 +148,7 @@ class ExpandError(Exception):
         node: str | None = None,
         hint: Text | None = None,
         log: Text | None = None,
-        problems: Sequence[InvalidField | Problem] = (),
+        problems: Sequence[InvalidField | Notice] = (),
         job: str | None = None,
         retry: bool | None = None,
         cause: str | None = None,
@@ -161,7 +161,7 @@ class ExpandError(Exception):
         self.hint: Final = None if hint is None else Hint(hint).transform(_sanitize_hint)
         self.log: Final = None if log is None else Hint(log)
         self.problems: Final = tuple(
-            each if isinstance(each, InvalidField) else to_problem(each).transform(_sanitize)
+            each if isinstance(each, InvalidField) else to_notice(each).transform(_sanitize)
             for each in problems
         )
         self.job: Final = job
@@ -179,11 +179,11 @@ class ExpandError(Exception):
         return join_hints([self.headline, join_hints(self.problems)], ": ")
 
     @property
-    def as_problem(self) -> Problem:
+    def as_notice(self) -> Notice:
         """The whole error on one line, to include in another error or a note."""
         job, log = self.job and f"job: {self.job}", self.log and Hint("log: ", self.log)
         message = join_hints([self.summary, self.hint, job, log])
-        return Problem(self.code, message, self.node, format_node_prefix(self.node))
+        return Notice(self.code, message, self.node, format_node_prefix(self.node))
 
     def as_dict(
         self, node: str | None = None, job: str | None = None, log: Text | None = None
@@ -222,10 +222,10 @@ class SettingsError(ExpandError):
     code = "invalid-input"
 
     def __init__(
-        self, message: Text, *, problems: Sequence[InvalidField | Problem] = (), **kwargs: Any
+        self, message: Text, *, problems: Sequence[InvalidField | Notice] = (), **kwargs: Any
     ) -> None:
         if (omitted := len(problems) - MAX_PROBLEMS) > 0:
-            problems = [*problems[:MAX_PROBLEMS], to_problem(f"and {omitted} more problems")]
+            problems = [*problems[:MAX_PROBLEMS], to_notice(f"and {omitted} more problems")]
         super().__init__(message, problems=problems, **kwargs)
 
 

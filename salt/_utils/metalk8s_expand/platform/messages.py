@@ -84,7 +84,7 @@ class Hint:
 Text = str | Command | Hint
 
 
-class ProblemData(TypedDict):
+class NoticeData(TypedDict):
     code: str
     node: str | None
     # The text without its prefix.
@@ -93,7 +93,7 @@ class ProblemData(TypedDict):
 
 
 @dataclass(frozen=True, init=False)
-class Problem:
+class Notice:
     """A reason for a failure, or a note or warning that only informs."""
 
     # Part of the public interface.
@@ -124,18 +124,18 @@ class Problem:
     def commands(self) -> tuple[Command, ...]:
         return self.message.commands
 
-    def prepend(self, *parts: str | Message) -> Problem:
-        return Problem(self.code, Hint(*parts, self), self.node)
+    def prepend(self, *parts: str | Message) -> Notice:
+        return Notice(self.code, Hint(*parts, self), self.node)
 
-    def extend(self, *parts: str | Message) -> Problem:
-        return Problem(self.code, Hint(self.message, *parts), self.node, self.prefix)
+    def extend(self, *parts: str | Message) -> Notice:
+        return Notice(self.code, Hint(self.message, *parts), self.node, self.prefix)
 
-    def transform(self, function: Callable[[str], str]) -> Problem:
+    def transform(self, function: Callable[[str], str]) -> Notice:
         # The prefix is kept apart, or a message about a node named "token" would be its secret.
         node = self.node and function(self.node)
-        return Problem(self.code, self.message.transform(function), node, function(self.prefix))
+        return Notice(self.code, self.message.transform(function), node, function(self.prefix))
 
-    def as_dict(self) -> ProblemData:
+    def as_dict(self) -> NoticeData:
         return {
             "code": str(self.code),
             "node": self.node,
@@ -147,7 +147,7 @@ class Problem:
 @dataclass(frozen=True)
 class MessageList:
     title: str
-    messages: Sequence[Problem]
+    messages: Sequence[Notice]
 
 
 def join_hints(hints: Iterable[str | Message | None], separator: str = "; ") -> Hint:
@@ -194,30 +194,30 @@ def _quote_for_shell(word: str) -> str:
     return shlex.quote(word)
 
 
-def describe_node(code: str, name: str, predicate: Text) -> Problem:
+def describe_node(code: str, name: str, predicate: Text) -> Notice:
     """Build a message such as "Node w-1 is not Ready"."""
-    return Problem(code, predicate, name, prefix=f"Node {name} ")
+    return Notice(code, predicate, name, prefix=f"Node {name} ")
 
 
-def label_with_node(code: str, name: str, message: Text) -> Problem:
+def label_with_node(code: str, name: str, message: Text) -> Notice:
     """Build a message such as "w-1: nothing to change"."""
-    return Problem(code, message, name, prefix=f"{name}: ")
+    return Notice(code, message, name, prefix=f"{name}: ")
 
 
-def to_problem(message: str | Message) -> Problem:
-    return message if isinstance(message, Problem) else Problem(GENERAL_CODE, message)
+def to_notice(message: str | Message) -> Notice:
+    return message if isinstance(message, Notice) else Notice(GENERAL_CODE, message)
 
 
 def serialize_commands(*hints: str | Message | None) -> list[str]:
     return [command.text for command in join_hints(hints).commands]
 
 
-def serialize_texts(messages: Iterable[Problem]) -> list[str]:
+def serialize_texts(messages: Iterable[Notice]) -> list[str]:
     return list(map(str, messages))
 
 
-def serialize_details(messages: Iterable[Problem]) -> list[ProblemData]:
-    return [to_problem(message).as_dict() for message in messages]
+def serialize_details(messages: Iterable[Notice]) -> list[NoticeData]:
+    return [to_notice(message).as_dict() for message in messages]
 
 
 def load_hint(text: str | None, commands: Iterable[str] | None) -> Hint:
@@ -225,13 +225,13 @@ def load_hint(text: str | None, commands: Iterable[str] | None) -> Hint:
     return Hint(*split_at_commands(text or "", map(Command, commands or ())))
 
 
-def load_problems(texts: Sequence[str], details: Sequence[ProblemData] | None) -> list[Problem]:
+def load_notices(texts: Sequence[str], details: Sequence[NoticeData] | None) -> list[Notice]:
     """Early releases stored no details, so their messages get the general code."""
     if details is None or len(details) != len(texts):
-        return list(map(to_problem, texts))
+        return list(map(to_notice, texts))
     problems = []
     for text, detail in zip(texts, details, strict=True):
         start = max(len(text) - len(detail["message"]), 0) if detail["node"] else 0
         message = load_hint(text[start:], detail.get("commands"))
-        problems.append(Problem(detail["code"], message, detail["node"], text[:start]))
+        problems.append(Notice(detail["code"], message, detail["node"], text[:start]))
     return problems

@@ -15,7 +15,7 @@ from typing import Any, TypeVar, cast
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.platform.errors import ConflictError
-from metalk8s_expand.platform.messages import Command, Hint, Problem, to_problem
+from metalk8s_expand.platform.messages import Command, Hint, Notice, to_notice
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.options import MIN_DIGEST_LENGTH
@@ -78,11 +78,11 @@ def find_change(
     if digest is None or (current := _skip_spent(opts, plan.digest)).startswith(digest):
         return None
     if use := _find_use(opts, digest):
-        changes = [Problem("plan-applied", f"the run {use.get('run')} has already applied it")]
+        changes = [Notice("plan-applied", f"the run {use.get('run')} has already applied it")]
     elif approved := load(opts, plan.kind, digest):
         changes = plan.differences(approved, has_begun=_continues(approved, settings, plan))
     else:
-        changes = [to_problem("no plan with that digest is stored, so the differences are unknown")]
+        changes = [to_notice("no plan with that digest is stored, so the differences are unknown")]
     if not changes:
         # It is a remainder, or another release has computed a different digest for the same plan.
         return None

@@ -18,7 +18,7 @@ from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.child_process import forbid_forks
 from metalk8s_expand.platform.clock import Clock, TickingClock
 from metalk8s_expand.platform.errors import ExpandError, StoppedError
-from metalk8s_expand.platform.messages import Command, Hint, Problem, Text
+from metalk8s_expand.platform.messages import Command, Hint, Notice, Text
 from metalk8s_expand.platform.sanitize import escape_control_chars
 from metalk8s_expand.platform.signals import SignalFlag
 from metalk8s_expand.runs.journal.writer import JournalWriter
@@ -140,12 +140,12 @@ class RunContext:
         self.journal.flush_if_due()
 
 
-def describe_failure(what: str, error: Exception) -> Problem:
+def describe_failure(what: str, error: Exception) -> Notice:
     """Describe why some work failed. Call this in the ``except`` block, to log the traceback."""
     if isinstance(error, StoppedError):
-        return Problem(error.code, f"{what} was left out: {error.message}")
+        return Notice(error.code, f"{what} was left out: {error.message}")
     if isinstance(error, ExpandError):
-        return Problem(error.code, Hint(f"{what} failed: ", error.as_problem), error.node)
+        return Notice(error.code, Hint(f"{what} failed: ", error.as_notice), error.node)
     log.exception("%s failed with an unexpected error", what)
     message = f"{what} failed: {tracebacks.record(error)}"
-    return Problem(ExpandError.code, escape_control_chars(message))
+    return Notice(ExpandError.code, escape_control_chars(message))

@@ -34,7 +34,7 @@ from metalk8s_expand.platform.errors import (
     UnreachableError,
 )
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject
-from metalk8s_expand.platform.messages import Command, Hint, Problem, Text
+from metalk8s_expand.platform.messages import Command, Hint, Notice, Text
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.output.progress import WaitNotice, describe_problems
 from metalk8s_expand.runs.steps import StepName
@@ -186,7 +186,7 @@ class Drain:
             notice.update(describe_problems(self._describe(reasons)))
             return Pending(self._describe(reasons))
 
-        def explain(problems: Sequence[Problem]) -> Sequence[Problem]:
+        def explain(problems: Sequence[Notice]) -> Sequence[Notice]:
             nonlocal reasons
             # The suggested consent has to cover the victims, too.
             with suppress(UnreachableError), run.keep_alive():
@@ -289,7 +289,7 @@ class Drain:
     def _build_losses(self, reasons: Mapping[Owner, str]) -> list[Loss]:
         return [recovery_rules.build_shortage_loss(self.node, *each) for each in reasons.items()]
 
-    def _describe(self, reasons: Mapping[Owner, str]) -> list[Problem]:
+    def _describe(self, reasons: Mapping[Owner, str]) -> list[Notice]:
         return [recovery_rules.describe_shortage(*each) for each in reasons.items()]
 
 

@@ -11,7 +11,7 @@ from metalk8s_expand.cluster.etcd.learner import GUARD_HINT
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.platform.clock import Pending, Task, Wait, retry
 from metalk8s_expand.platform.errors import QuorumError
-from metalk8s_expand.platform.messages import to_problem
+from metalk8s_expand.platform.messages import to_notice
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.output.lines import NOTHING_TO_DO
 
@@ -40,7 +40,7 @@ def hand_over(
         if member is None:
             return True
         if not leader_id:
-            return Pending([to_problem("etcd has no leader at the moment")])
+            return Pending([to_notice("etcd has no leader at the moment")])
         if leader_id != member.id:
             return True
         was_requested = True
@@ -63,12 +63,12 @@ def request_transfer(
     departing = {leader.id, *departing_ids}
     candidates = [voter for voter in voters if voter.id not in departing and voter.name]
     if not candidates:
-        return Pending([to_problem("no remaining voter is healthy")])
+        return Pending([to_notice("no remaining voter is healthy")])
     successor = max(candidates, key=lambda voter: voter.raft_index or 0)
     run.lock.check()
     log.debug("transferring etcd leadership from %x to %x", leader.id, successor.id)
     etcd.move_leader(leader.id, successor.id)
-    return Pending([to_problem("etcd does not report another leader yet")])
+    return Pending([to_notice("etcd does not report another leader yet")])
 
 
 def build_wait(node: str, description: str, timeout_s: float, code: str) -> Wait:

@@ -20,7 +20,7 @@ from metalk8s_expand.platform.errors import (
     LockedError,
     StoppedError,
 )
-from metalk8s_expand.platform.messages import Problem, Text, build_command, join_hints, to_problem
+from metalk8s_expand.platform.messages import Notice, Text, build_command, join_hints, to_notice
 from metalk8s_expand.runs.context import RunContext, describe_failure
 from metalk8s_expand.runs.output import lines
 from metalk8s_expand.runs.output.events import StepState
@@ -60,11 +60,11 @@ class Operation:
     # The Salt job ID of each orchestration, by node and step.
     jobs: dict[tuple[str, str], str] = field(default_factory=dict)
     # Anything else that the operator should know, such as effects on other nodes.
-    notes: list[Problem] = field(default_factory=list)
+    notes: list[Notice] = field(default_factory=list)
     # Planned work that is not done, and damage to the cluster. Any entry fails the run.
-    problems: list[Problem] = field(default_factory=list)
+    problems: list[Notice] = field(default_factory=list)
     # What the run could not check.
-    untested: list[Problem] = field(default_factory=list)
+    untested: list[Notice] = field(default_factory=list)
     # The report's entry for the etcd snapshot taken before the first membership change.
     snapshot: Mapping[str, Any] | None = None
     # When each node started its first step, by the monotonic clock.
@@ -84,7 +84,7 @@ class Operation:
         except Exception as error:
             self.problems.append(describe_failure(what, error))
             if is_check:
-                self.untested.append(to_problem(f"{what} was not completed"))
+                self.untested.append(to_notice(f"{what} was not completed"))
             if isinstance(error, (StoppedError, LockedError)):
                 self._problem_class = type(error)
 
@@ -197,7 +197,7 @@ class Operation:
         """
         notes = list(self.notes)
         if stopped:
-            notes.append(Problem("run-stopped", STOPPED_NOTE))
+            notes.append(Notice("run-stopped", STOPPED_NOTE))
         for node in nodes:
             if node.skipped:
                 notes.append(build_skip_note(node.name, node.skipped))

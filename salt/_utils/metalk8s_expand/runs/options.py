@@ -25,7 +25,7 @@ from metalk8s_expand.cluster.config.arguments import (
 )
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
-from metalk8s_expand.platform.messages import to_problem
+from metalk8s_expand.platform.messages import to_notice
 
 T = TypeVar("T")
 # Receives an argument's name and value. Returns the parsed value, or raises SettingsError.
@@ -59,7 +59,7 @@ def parse_digest(name: str, value: object) -> str:
 
 def parse_timeout(name: str, value: object) -> float:
     if isinstance(value, bool) or not isinstance(value, (int, float)) or not 0 < value < math.inf:
-        problem = to_problem(f"{name} is {value!r}: use a number of seconds greater than 0")
+        problem = to_notice(f"{name} is {value!r}: use a number of seconds greater than 0")
         raise SettingsError(INVALID_ARGUMENTS_MESSAGE, code="invalid-argument", problems=[problem])
     return float(value)
 

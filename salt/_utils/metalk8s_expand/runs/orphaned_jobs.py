@@ -26,7 +26,7 @@ from metalk8s_expand.platform.clock import (
 from metalk8s_expand.platform.errors import LockedError
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import get_name
-from metalk8s_expand.platform.messages import Command, Hint, Problem, build_command, to_problem
+from metalk8s_expand.platform.messages import Command, Hint, Notice, build_command, to_notice
 from metalk8s_expand.platform.salt import running_jobs
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.context import RunContext
@@ -184,7 +184,7 @@ def find_membership_conflict(run: RunContext, node: str) -> LockedError | None:
         " one member at a time",
         code="membership-change-in-progress",
         node=node,
-        problems=[to_problem(run.busy[name]) for name in other_nodes],
+        problems=[to_notice(run.busy[name]) for name in other_nodes],
         # Killing the job could leave etcd with a voter that never starts. A removal handles that.
         hint=Hint(
             "wait for the job to finish, then run the same command again; if it is stuck, remove"
@@ -194,7 +194,7 @@ def find_membership_conflict(run: RunContext, node: str) -> LockedError | None:
     )
 
 
-def kill_jobs(run: RunContext, node: str) -> Problem:
+def kill_jobs(run: RunContext, node: str) -> Notice:
     """Kill the orchestration and the state jobs that an earlier run left running for a node.
 
     This precedes the node's removal. Raises LockedError if the orchestration survives. A state job
@@ -212,7 +212,7 @@ def kill_jobs(run: RunContext, node: str) -> Problem:
             minions = run.cluster.minions()
             minions.run_job([node], "saltutil.kill_job", [job_id], limit_s=QUERY_TIMEOUT_S)
     job = run.busy.pop(node)
-    return to_problem(f"the removal stopped a job of an earlier run: {job}")
+    return to_notice(f"the removal stopped a job of an earlier run: {job}")
 
 
 def kill_orchestration(run: RunContext, node: str, job_id: str) -> None:
@@ -223,7 +223,7 @@ def kill_orchestration(run: RunContext, node: str, job_id: str) -> None:
             if runner.runs_job(job_id):
                 log.debug("node %s: killing process %s of job %s", node, runner.pid, job_id)
                 running_jobs.kill(runner)
-                survivors.append(to_problem(f"process {runner.pid} still runs"))
+                survivors.append(to_notice(f"process {runner.pid} still runs"))
         return Pending(survivors) if survivors else True
 
     wait = Wait(
@@ -301,7 +301,7 @@ def _wait_until_idle(
         error = LockedError(
             "jobs of an interrupted run are still active, so nothing was started",
             code="earlier-job-running",
-            problems=[to_problem(description) for description in descriptions],
+            problems=[to_notice(description) for description in descriptions],
             hint=build_hint(),
             log="/var/log/salt/master; /var/log/salt/minion on the node",
         )

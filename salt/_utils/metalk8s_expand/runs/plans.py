@@ -19,7 +19,7 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.workloads.loss_rules import Loss, find_unapproved
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.messages import Hint, Problem, to_problem
+from metalk8s_expand.platform.messages import Hint, Notice, to_notice
 
 # How many characters of a digest the terminal shows.
 SHORT_DIGEST_LENGTH = 12
@@ -134,7 +134,7 @@ class BasePlan(ABC):
         losses = {(*loss.key, loss.count) for loss in self.accepted_losses if loss.needs_consent}
         return compute_digest({"decisions": sorted(decisions), "losses": sorted(losses)})
 
-    def differences(self, before: SavedPlan, has_begun: bool = False) -> list[Problem]:
+    def differences(self, before: SavedPlan, has_begun: bool = False) -> list[Notice]:
         """Describe what an approval of the plan ``before`` does not cover."""
         finished = before.get("finished", ())
         approved = {each for each in self.list_decisions(before) if each.node not in finished}
@@ -164,7 +164,7 @@ def _subtract(decisions: set[Decision], others: set[Decision]) -> set[Decision]:
     }
 
 
-def _describe_changes(added: Iterable[Decision], dropped: Iterable[Decision]) -> Iterator[Problem]:
+def _describe_changes(added: Iterable[Decision], dropped: Iterable[Decision]) -> Iterator[Notice]:
     changes: dict[str, dict[str, str]] = {}
     for each in sorted(added):
         changes.setdefault(each.node, {})[each.subject] = "was not in the plan"
@@ -176,9 +176,9 @@ def _describe_changes(added: Iterable[Decision], dropped: Iterable[Decision]) ->
         # The details of a node that has entered or left the plan would add nothing.
         subjects = [each for each in (ADDITION, REMOVAL) if each in verbs] or verbs
         message = "; ".join(f"{subject} {verbs[subject]}" for subject in subjects)
-        yield Problem("node-plan-changed", message, node, f"node {node}: ")
+        yield Notice("node-plan-changed", message, node, f"node {node}: ")
     if not changes:
-        yield from (to_problem(f"{subject} {verb}") for subject, verb in general.items())
+        yield from (to_notice(f"{subject} {verb}") for subject, verb in general.items())
 
 
 def format_value(value: object) -> str:
@@ -204,7 +204,7 @@ def hash_request(settings: Settings, names: Collection[str], terms: object) -> s
 def build_rejection(
     error_class: type[ExpandError],
     node: str | None,
-    problems: Sequence[Problem],
+    problems: Sequence[Notice],
     hint: Hint | None = None,
 ) -> ExpandError:
     """Build the error of a refused plan, for both the run and its preview."""

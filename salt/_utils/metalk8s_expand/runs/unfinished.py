@@ -21,7 +21,7 @@ from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_uid
 from metalk8s_expand.platform.messages import (
     Command,
     Hint,
-    Problem,
+    Notice,
     Text,
     build_command,
     label_with_node,
@@ -109,12 +109,12 @@ Unfinished = UnfinishedRemoval | UnfinishedReboot
 UnfinishedByNode = Mapping[str, Unfinished]
 
 
-def describe(work: Unfinished) -> Problem:
+def describe(work: Unfinished) -> Notice:
     message = Hint(f"its {work.noun} is unfinished; ", work.advice)
     return label_with_node(work.code, work.name, message)
 
 
-def explain_skip(work: Unfinished) -> Problem:
+def explain_skip(work: Unfinished) -> Notice:
     message = Hint(f"its {work.noun} has begun, so it is left out; ", work.advice)
     return label_with_node(work.skip_code, work.name, message)
 
@@ -183,7 +183,7 @@ def find_left_out(
     record: JournalRecord | None,
     node_objects: Mapping[str, NodeObject],
     declared: Mapping[str, NodeSpec],
-) -> dict[str, Problem]:
+) -> dict[str, Notice]:
     """Return why a command must leave some declared nodes alone, unless it names them exactly."""
     reasons = {}
     for name, node in record.nodes.items() if record else ():

@@ -17,7 +17,7 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot, read_snapshot
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.platform.errors import DeployError, QuorumError
-from metalk8s_expand.platform.messages import Problem, serialize_texts
+from metalk8s_expand.platform.messages import Notice, serialize_texts
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.etcd_members import FakeEtcd, dead_etcd, voter
@@ -54,13 +54,13 @@ def judge(
     node_obj: dict[str, Any],
     members: list[Member] | None = None,
     scope: verification.Scope = verification.AUDIT,
-    silent: dict[str, Problem] | None = None,
-) -> list[Problem]:
+    silent: dict[str, Notice] | None = None,
+) -> list[Notice]:
     snapshot = ClusterSnapshot({node.name: node_obj}, members)
     return verification.ClusterView(cluster, snapshot, scope, silent or {}).judge([node])[node.name]
 
 
-def find_running_problems(cluster: ClusterContext, name: str) -> list[Problem]:
+def find_running_problems(cluster: ClusterContext, name: str) -> list[Notice]:
     return verification.find_node_problems(cluster, name, verification.RUNNING)
 
 
@@ -248,7 +248,7 @@ def test_scope_leaves_out_only_its_own_faults(scope: str, ignored: list[str], fa
 def test_silent_kubelet_comes_first_while_its_node_is_ready(ready: str, codes: list[str]) -> None:
     node_obj = stored(replace(WORKER, version="0"))
     node_obj["status"]["conditions"] = [{"type": "Ready", "status": ready}]
-    silent = {"w-1": Problem("silent", "")}
+    silent = {"w-1": Notice("silent", "")}
     problems = judge(alone(FakeKube()), WORKER, node_obj, None, verification.EVERYTHING, silent)
     assert [problem.code for problem in problems] == codes
 

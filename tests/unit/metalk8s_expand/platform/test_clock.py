@@ -15,7 +15,7 @@ from metalk8s_expand.platform.errors import (
     SettingsError,
     UnreachableError,
 )
-from metalk8s_expand.platform.messages import to_problem
+from metalk8s_expand.platform.messages import to_notice
 from tests.fakes.clock import FakeClock
 
 
@@ -48,7 +48,7 @@ def test_timeout_reports_last_reason(clock: FakeClock) -> None:
     ) as error:
         wait_until(
             Wait("the thing", 5, node="n", hint="h", log="l"),
-            lambda: list(map(to_problem, next(reasons))),
+            lambda: list(map(to_notice, next(reasons))),
             clock,
         )
     assert (error.value.node, str(error.value.hint), str(error.value.log)) == ("n", "h", "l")

@@ -17,7 +17,7 @@ from metalk8s_expand.platform.messages import (
     build_command,
     chain_commands,
     label_with_node,
-    to_problem,
+    to_notice,
 )
 
 STATUS, LOGS = build_command("status"), build_command("logs", "w-1")
@@ -79,7 +79,7 @@ def test_error_survives_pickle_and_json():
 
 
 def test_wrapped_error_is_one_line_with_its_code_node_and_commands():
-    problem = ERROR.as_problem.prepend("the cleanup failed: ").extend("; or: ", Command("ls"))
+    problem = ERROR.as_notice.prepend("the cleanup failed: ").extend("; or: ", Command("ls"))
 
     [detail] = DeployError("m", problems=[problem]).as_dict()["problem_details"]
 
@@ -115,7 +115,7 @@ def test_texts_are_escaped_and_bounded():
 
 
 def test_problems_of_an_input_are_counted_beyond_the_limit():
-    error = SettingsError("m", problems=[to_problem("p")] * (errors.MAX_PROBLEMS + 7))
+    error = SettingsError("m", problems=[to_notice("p")] * (errors.MAX_PROBLEMS + 7))
     assert [each.text for each in error.problems[errors.MAX_PROBLEMS :]] == ["and 7 more problems"]
 
 

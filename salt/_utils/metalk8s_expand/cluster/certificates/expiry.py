@@ -13,11 +13,11 @@ from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.messages import (
     Command,
     Hint,
-    Problem,
+    Notice,
     Text,
     join_hints,
     serialize_commands,
-    to_problem,
+    to_notice,
 )
 
 DAY_S = 86_400
@@ -151,7 +151,7 @@ def summarize(certificates: NodeCertificates | Text) -> ExpirySummary:
 
 def judge(
     by_node: CertificatesByNode, limits: ExpiryThresholds, renewal: Renewal = Renewal()
-) -> tuple[list[Problem], list[Problem]]:
+) -> tuple[list[Notice], list[Notice]]:
     """Return the problems and the warnings."""
     problems, warnings = [], []
     for node, certificates in by_node.items():
@@ -170,22 +170,22 @@ def judge(
     return problems, warnings
 
 
-def describe_unknown(node: str, reason: Text) -> Problem:
+def describe_unknown(node: str, reason: Text) -> Notice:
     prefix = f"the certificates of {node} are unknown: "
-    return Problem("certificates-unknown", reason, node, prefix)
+    return Notice("certificates-unknown", reason, node, prefix)
 
 
-def find_port_problems(purpose: str, entry: CertificateEntry) -> list[Problem]:
+def find_port_problems(purpose: str, entry: CertificateEntry) -> list[Notice]:
     """Check that the certificate's port, if it has one, serves what is on the disk."""
     served = entry.get("served")
     if served is None:
         return []
     port = f"port {served['port']}, which serves {purpose},"
     if "error" in served:
-        return [to_problem(f"{port} does not respond: {served['error']}")]
+        return [to_notice(f"{port} does not respond: {served['error']}")]
     if served["serial"] != entry["serial"]:
         other = f"one that expires on {served['not_after']}"
-        return [to_problem(f"{port} does not serve {entry['path']}, but {other}")]
+        return [to_notice(f"{port} does not serve {entry['path']}, but {other}")]
     return []
 
 
@@ -200,20 +200,20 @@ def _select_judged(certificates: NodeCertificates) -> NodeCertificates:
     return {purpose: entry for purpose, entry in certificates.items() if purpose in purposes}
 
 
-def _find_faults(node: str, purpose: str, entry: CertificateEntry) -> Iterator[Problem]:
+def _find_faults(node: str, purpose: str, entry: CertificateEntry) -> Iterator[Notice]:
     prefix = f"certificate {purpose} of {node}: "
     key = entry.get("key", KeyStatus.MATCHES)
     # Only one node has the key of a CA.
     is_key_elsewhere = key == KeyStatus.MISSING and purpose in _AUTHORITIES
     if "error" in entry:
-        yield Problem("certificates-unknown", f"{entry['path']}: {entry['error']}", node, prefix)
+        yield Notice("certificates-unknown", f"{entry['path']}: {entry['error']}", node, prefix)
     elif key != KeyStatus.MATCHES and not is_key_elsewhere:
-        yield to_problem(f"{prefix}{entry['path']}: its key {key}")
+        yield to_notice(f"{prefix}{entry['path']}: its key {key}")
     for problem in find_port_problems(purpose, entry):
         yield problem.prepend(prefix)
 
 
-def _describe_expiry(node: str, purpose: str, entry: CertificateEntry, renewal: Renewal) -> Problem:
+def _describe_expiry(node: str, purpose: str, entry: CertificateEntry, renewal: Renewal) -> Notice:
     if entry["seconds_left"] <= 0:
         code = "certificate-expired"
         when = f"expired on {entry['not_after']}"
@@ -222,4 +222,4 @@ def _describe_expiry(node: str, purpose: str, entry: CertificateEntry, renewal: 
         code = "certificate-expiring"
         when = f"expires on {entry['not_after']} ({days} left)"
     advice = renewal.advise(node, purpose, entry["path"])
-    return Problem(code, join_hints([f"certificate {purpose} of {node} {when}", advice]), node)
+    return Notice(code, join_hints([f"certificate {purpose} of {node} {when}", advice]), node)

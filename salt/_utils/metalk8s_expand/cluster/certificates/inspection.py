@@ -15,7 +15,7 @@ from metalk8s_expand.cluster.certificates.expiry import (
 )
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import DeployError
-from metalk8s_expand.platform.messages import Command, Hint, Problem
+from metalk8s_expand.platform.messages import Command, Hint, Notice
 from metalk8s_expand.platform.remote import host_facts, read_certificates
 
 KUBELET_SERVER = "kubelet-server"
@@ -97,7 +97,7 @@ def reload_certificates(
     if is_stale:
         restart("kubelet")
 
-    def check_ports() -> list[Problem]:
+    def check_ports() -> list[Notice]:
         entries = inspect()
         return [each for name in entries for each in find_port_problems(name, entries[name])]
 

@@ -20,7 +20,7 @@ from metalk8s_expand.cluster.certificates.signing_policies import CertificateCon
 from metalk8s_expand.cluster.certificates.x509 import Certificate
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
 from metalk8s_expand.platform.files import replace_file
-from metalk8s_expand.platform.messages import Hint, to_problem
+from metalk8s_expand.platform.messages import Hint, to_notice
 from metalk8s_expand.platform.sanitize import sanitize
 
 log = logging.getLogger(__name__)
@@ -158,7 +158,7 @@ def extract_signed_certificates(
             f"the CA minion {ca_server} rejected the request for certificates",
             code="certificate-rejected",
             problems=[
-                to_problem(f"{purpose}: {reason}") for purpose, reason in sorted(rejections.items())
+                to_notice(f"{purpose}: {reason}") for purpose, reason in sorted(rejections.items())
             ],
             hint="check the node's name, roles and address in the declaration",
             log=_LOG_LOCATION,

@@ -12,11 +12,11 @@ from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE, P
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
 from metalk8s_expand.platform.messages import (
     Hint,
-    Problem,
+    Notice,
     Text,
     build_command,
     join_hints,
-    to_problem,
+    to_notice,
 )
 from metalk8s_expand.platform.parsing.reader import Problems, join_names, suggest, try_parse
 from metalk8s_expand.platform.parsing.scalars import Integer
@@ -38,7 +38,7 @@ _QUOTING_HINT = (
 )
 
 
-def reject_arguments(problems: Sequence[InvalidField | Problem], hint: Text | None = None) -> None:
+def reject_arguments(problems: Sequence[InvalidField | Notice], hint: Text | None = None) -> None:
     """Raise SettingsError if there are any problems."""
     if problems:
         raise SettingsError(
@@ -56,9 +56,9 @@ def parse_all(*parsers: Callable[[], Any]) -> list[Any]:
             errors.append(error)
     if len(errors) == 1:
         raise errors[0]
-    problems: list[InvalidField | Problem] = []
+    problems: list[InvalidField | Notice] = []
     for each in errors:
-        problems += each.problems or [to_problem(each.summary)]
+        problems += each.problems or [to_notice(each.summary)]
     reject_arguments(problems, join_hints(dict.fromkeys(each.hint for each in errors)) or None)
     return values
 

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from metalk8s_expand.platform.messages import Problem, to_problem
+from metalk8s_expand.platform.messages import Notice, to_notice
 from metalk8s_expand.platform.parsing.schema import as_mapping
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -75,7 +75,7 @@ class ClusterConfiguration:
     # and proxy URLs have their credentials masked.
     values: Mapping[str, SourcedValue] = field(default_factory=dict)
     # A message for each source or value that could not be used.
-    problems: tuple[Problem, ...] = ()
+    problems: tuple[Notice, ...] = ()
 
     def items(self, key: str) -> tuple[str, ...]:
         """Return all values of a key, or an empty tuple if it is unknown."""
@@ -96,7 +96,7 @@ class ClusterConfiguration:
 
     @classmethod
     def from_problem(cls, message: str) -> ClusterConfiguration:
-        return cls(problems=(to_problem(message),))
+        return cls(problems=(to_notice(message),))
 
     def as_dict(self) -> dict[str, object]:
         return {
@@ -147,7 +147,7 @@ def _read_values(document: object, paths: Mapping[str, str], source: str) -> Clu
             if parsed := tuple(dict.fromkeys(_parse_item(key, item) for item in items)):
                 values[key] = SourcedValue(parsed, source)
         except ValueError:
-            problems.append(to_problem(f"{path} in {source} is invalid: {sanitize(value)}"))
+            problems.append(to_notice(f"{path} in {source} is invalid: {sanitize(value)}"))
     return ClusterConfiguration(values, tuple(problems))
 
 

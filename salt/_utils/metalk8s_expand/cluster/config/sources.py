@@ -18,7 +18,7 @@ from metalk8s_expand.cluster.config.cluster_values import ClusterConfiguration, 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.pillar_guard.isolation import is_guard
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
-from metalk8s_expand.platform.messages import Hint, Problem, build_command
+from metalk8s_expand.platform.messages import Hint, Notice, build_command
 from metalk8s_expand.platform.parsing.schema import as_mapping
 from metalk8s_expand.platform.salt.master import get_pillar_id
 from metalk8s_expand.platform.salt.pillar import (
@@ -157,7 +157,7 @@ def build_missing_declaration_error(opts: Mapping[str, Any]) -> SettingsError:
     )
 
 
-def describe_empty_declaration(opts: Mapping[str, Any]) -> Problem:
+def describe_empty_declaration(opts: Mapping[str, Any]) -> Notice:
     roots = [root for root in opts.get("pillar_roots", {}).get("base", ()) if not is_guard(root)]
     location = (
         find_pillar_file(roots, f"{PILLAR_KEY}.sls") or f"the pillar of {get_pillar_id(opts)}"
@@ -167,4 +167,4 @@ def describe_empty_declaration(opts: Mapping[str, Any]) -> Problem:
         " existing ones, which is optional: ",
         build_command("declare"),
     )
-    return Problem("declaration-empty", message)
+    return Notice("declaration-empty", message)

@@ -17,7 +17,7 @@ from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url
 from metalk8s_expand.platform.clock import Clock, Pending, Wait, retry_until
 from metalk8s_expand.platform.errors import ConflictError, UnreachableError
-from metalk8s_expand.platform.messages import to_problem
+from metalk8s_expand.platform.messages import to_notice
 
 REMOVAL_TIMEOUT_S = 30.0
 LOG_LOCATION = "/var/log/pods/kube-system_etcd-*/etcd/*.log on the node"
@@ -39,7 +39,7 @@ def try_add(
     try:
         etcd.add_learner(peer_url)
     except ConflictError as error:
-        return Pending((to_problem(error.message),))
+        return Pending((to_notice(error.message),))
     return True
 
 
@@ -61,7 +61,7 @@ def try_promote(
     members = etcd.members()
     member = find_by_peer_url(members, peer_url)
     if member is None:
-        return Pending((to_problem("it is not a member of the cluster"),))
+        return Pending((to_notice("it is not a member of the cluster"),))
     validate(members, member)
     if not member.learner and member.name:
         return True
@@ -72,8 +72,8 @@ def try_promote(
     try:
         etcd.promote(member.id)
     except (ConflictError, UnreachableError) as error:
-        return Pending((to_problem(error.message),))
-    return Pending((to_problem("the promotion was requested and is not visible yet"),))
+        return Pending((to_notice(error.message),))
+    return Pending((to_notice("the promotion was requested and is not visible yet"),))
 
 
 def remove_and_confirm(etcd: Etcd, member_id: int, clock: Clock) -> None:

@@ -22,11 +22,11 @@ from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.messages import (
     Command,
     Hint,
-    Problem,
+    Notice,
     build_command,
     chain_commands,
     join_hints,
-    to_problem,
+    to_notice,
 )
 
 # The number of Raft log entries by which a learner may trail when it is promoted. etcd itself
@@ -136,7 +136,7 @@ def compute_lag(members: Iterable[Member], member: Member) -> int | None:
     return max(0, max(indexes) - member.applied_index)
 
 
-def find_add_problems(members: Sequence[Member], name: str, peer_url: str) -> list[Problem]:
+def find_add_problems(members: Sequence[Member], name: str, peer_url: str) -> list[Notice]:
     """Return the reasons why adding an etcd member with this name and peer URL is unsafe, if any.
 
     An existing learner at the same peer URL is not a problem: an interrupted command added it.
@@ -152,7 +152,7 @@ def find_add_problems(members: Sequence[Member], name: str, peer_url: str) -> li
 
 def find_promote_problems(
     members: Sequence[Member], learner_id: int, max_lag: int = MAX_LAG
-) -> list[Problem]:
+) -> list[Notice]:
     """Return the reasons why promoting this learner to a voter is unsafe, if any.
 
     ``max_lag`` is the number of Raft log entries by which the learner may trail. A member that is
@@ -160,7 +160,7 @@ def find_promote_problems(
     """
     learner = _find_by_id(members, learner_id)
     if learner is None:
-        return [to_problem(f"etcd has no member {learner_id:x}: nothing to promote; add it again")]
+        return [to_notice(f"etcd has no member {learner_id:x}: nothing to promote; add it again")]
     if not learner.learner:
         return []
     others = [member for member in members if member.id != learner_id]
@@ -172,7 +172,7 @@ def find_promote_problems(
     ]
 
 
-def find_remove_problems(members: Sequence[Member], member_id: int) -> list[Problem]:
+def find_remove_problems(members: Sequence[Member], member_id: int) -> list[Notice]:
     """Return the reasons why removing this etcd member is unsafe, if any.
 
     While another member is still joining, only a learner or an unstarted member may be removed,
@@ -181,7 +181,7 @@ def find_remove_problems(members: Sequence[Member], member_id: int) -> list[Prob
     """
     leaving = _find_by_id(members, member_id)
     if leaving is None:
-        return [to_problem(f"etcd has no member {member_id:x}: nothing to remove")]
+        return [to_notice(f"etcd has no member {member_id:x}: nothing to remove")]
     remaining = [member for member in members if member.id != member_id]
     problems = find_alarm_problems(members)
     problems += find_identity_problems(remaining if list_voters(remaining) else members)
@@ -197,7 +197,7 @@ def can_remove_node(members: Sequence[Member], member: Member) -> bool:
     return not find_remove_problems(counted, member.id)
 
 
-def find_restart_problems(members: Sequence[Member], member: Member) -> list[Problem]:
+def find_restart_problems(members: Sequence[Member], member: Member) -> list[Notice]:
     healthy_voters = list_healthy_voters(members)
     voters = len(list_voters(members))
     needed = compute_quorum(voters)
@@ -205,7 +205,7 @@ def find_restart_problems(members: Sequence[Member], member: Member) -> list[Pro
     if member not in healthy_voters or remaining >= needed:
         return []
     return [
-        to_problem(
+        to_notice(
             f"etcd needs {needed} of its {format_count(voters, 'voter')}, and only {remaining}"
             f" would be left while {member.display_name} restarts"
             f" ({_summarize_unhealthy_voters(members)})"
@@ -213,12 +213,12 @@ def find_restart_problems(members: Sequence[Member], member: Member) -> list[Pro
     ]
 
 
-def find_cluster_problems(members: Sequence[Member]) -> list[Problem]:
+def find_cluster_problems(members: Sequence[Member]) -> list[Notice]:
     """Check for what makes any change to etcd's membership unsafe."""
     return find_alarm_problems(members) + find_identity_problems(members)
 
 
-def find_alarm_problems(members: Sequence[Member]) -> list[Problem]:
+def find_alarm_problems(members: Sequence[Member]) -> list[Notice]:
     """Return one message per etcd alarm, with its fix. Alarms affect the whole cluster."""
     names = {member.id: member.name for member in members}
     alarms = [alarm for member in members for alarm in member.alarms]
@@ -226,7 +226,7 @@ def find_alarm_problems(members: Sequence[Member]) -> list[Problem]:
     for alarm in dict.fromkeys(alarms):
         name = names.get(alarm.member_id) or "unnamed"
         problems.append(
-            to_problem(
+            to_notice(
                 f"etcd has the alarm {alarm.kind} of member {name} ({alarm.member_id:x}):"
                 f" {_format_alarm_hint(alarm)}"
             )
@@ -234,10 +234,10 @@ def find_alarm_problems(members: Sequence[Member]) -> list[Problem]:
     return problems
 
 
-def find_identity_problems(members: Sequence[Member]) -> list[Problem]:
+def find_identity_problems(members: Sequence[Member]) -> list[Notice]:
     """Check that the members include a voter and all report the same cluster ID."""
     if not list_voters(members):
-        return [to_problem("no voting etcd member is known")]
+        return [to_notice("no voting etcd member is known")]
     cluster_ids = {member.cluster_id for member in members if member.cluster_id is not None}
     if len(cluster_ids) < 2:
         return []
@@ -247,26 +247,26 @@ def find_identity_problems(members: Sequence[Member]) -> list[Problem]:
         if member.cluster_id is not None
     )
     return [
-        to_problem(
+        to_notice(
             f"etcd members report different cluster IDs ({reported_ids}): they belong to"
             " different clusters"
         )
     ]
 
 
-def find_health_problems(members: Sequence[Member]) -> list[Problem]:
+def find_health_problems(members: Sequence[Member]) -> list[Notice]:
     """Check that the cluster has no alarms, only healthy voters, and a single cluster ID."""
     problems = find_alarm_problems(members)
     for member in members:
         if member.learner:
-            problems.append(to_problem(f"etcd member {member.display_name} is still a learner"))
+            problems.append(to_notice(f"etcd member {member.display_name} is still a learner"))
     for member in members:
         if member.healthy is not True:
             problems.append(_describe_unhealthy(member))
     return problems + find_identity_problems(members)
 
 
-def find_steady_state_problems(members: Sequence[Member]) -> list[Problem]:
+def find_steady_state_problems(members: Sequence[Member]) -> list[Notice]:
     """Check that etcd is healthy enough for a command that neither adds nor removes members.
 
     Return a message for each alarm and each member that has not finished joining, and for mixed
@@ -277,7 +277,7 @@ def find_steady_state_problems(members: Sequence[Member]) -> list[Problem]:
     for member in members:
         if _is_joining(member):
             problems.append(
-                to_problem(
+                to_notice(
                     f"etcd member {member.display_name} is a learner or has never started:"
                     " finish its addition or remove it first"
                 )
@@ -291,7 +291,7 @@ def find_steady_state_problems(members: Sequence[Member]) -> list[Problem]:
             if not member.healthy
         )
         problems.append(
-            to_problem(
+            to_notice(
                 f"etcd has no quorum: {healthy} of {format_count(voters, 'voter')} healthy"
                 f" ({errors})"
             )
@@ -301,26 +301,26 @@ def find_steady_state_problems(members: Sequence[Member]) -> list[Problem]:
 
 def find_readiness_problems(
     members: Sequence[Member], member: Member, max_lag: int = MAX_LAG
-) -> list[Problem]:
+) -> list[Notice]:
     """Check that a learner or voter has started, is healthy and has caught up."""
     if not member.name:
-        return [to_problem(f"etcd member {member.display_name} has never started")]
+        return [to_notice(f"etcd member {member.display_name} has never started")]
     if member.healthy is not True:
         return [_describe_unhealthy(member)]
     lag = compute_lag(members, member)
     if lag is None:
-        return [to_problem(f"the lag of etcd member {member.display_name} is unknown")]
+        return [to_notice(f"the lag of etcd member {member.display_name} is unknown")]
     if lag <= max_lag:
         return []
     return [
-        to_problem(
+        to_notice(
             f"etcd member {member.display_name} lags {lag} entries behind, at most {max_lag}"
             " are allowed"
         )
     ]
 
 
-def _find_growth_problems(members: Sequence[Member], new_member: str) -> list[Problem]:
+def _find_growth_problems(members: Sequence[Member], new_member: str) -> list[Notice]:
     """Check that the healthy voters alone would be a quorum after one more voter is added."""
     voters = len(list_voters(members))
     healthy = len(list_healthy_voters(members))
@@ -329,7 +329,7 @@ def _find_growth_problems(members: Sequence[Member], new_member: str) -> list[Pr
     if healthy >= needed or is_single_healthy_voter:
         return []
     return [
-        to_problem(
+        to_notice(
             f"etcd would have {voters + 1} voters with {new_member} and need {needed} of the"
             f" current {voters} healthy, but has {healthy}"
             f" ({_summarize_unhealthy_voters(members)}); repair the other members first"
@@ -339,13 +339,13 @@ def _find_growth_problems(members: Sequence[Member], new_member: str) -> list[Pr
 
 def _find_shrink_problems(
     members: Sequence[Member], remaining: Sequence[Member], leaving: Member
-) -> list[Problem]:
+) -> list[Notice]:
     """Check that the cluster has quorum both before and after the removal."""
     problems = []
     before = compute_tolerance(members)
     if before["healthy"] < before["needed"]:
         problems.append(
-            to_problem(
+            to_notice(
                 f"etcd has no quorum: {before['healthy']} of"
                 f" {format_count(before['voters'], 'voter')} healthy"
                 f" ({_summarize_unhealthy_voters(members)}); repair a member first"
@@ -355,10 +355,10 @@ def _find_shrink_problems(
     if leaving.learner:
         return problems
     if not after["voters"]:
-        problems.append(to_problem(f"{leaving.display_name} is the last voter of etcd"))
+        problems.append(to_notice(f"{leaving.display_name} is the last voter of etcd"))
     elif after["healthy"] < after["needed"]:
         problems.append(
-            to_problem(
+            to_notice(
                 f"without {leaving.display_name} etcd would have"
                 f" {format_count(after['voters'], 'voter')} and need {after['needed']}"
                 f" healthy, but has {after['healthy']}"
@@ -370,11 +370,11 @@ def _find_shrink_problems(
 
 def _find_unfinished_additions(
     members: Sequence[Member], candidates: Iterable[Member]
-) -> list[Problem]:
+) -> list[Notice]:
     problems = []
     for member in filter(_is_joining, candidates):
         kind = "a learner" if member.learner else "an unstarted member"
-        problem = to_problem(
+        problem = to_notice(
             f"etcd has {kind} from another run, {member.display_name}: finish or remove it first"
         )
         if command := format_member_removal(members, member):
@@ -385,7 +385,7 @@ def _find_unfinished_additions(
     return problems
 
 
-def _find_duplicates(members: Sequence[Member], name: str, peer_url: str) -> list[Problem]:
+def _find_duplicates(members: Sequence[Member], name: str, peer_url: str) -> list[Notice]:
     """Check that no voter has the new member's peer URL, and no other member has its name."""
     problems = []
     for member in members:
@@ -410,7 +410,7 @@ def _find_duplicates(members: Sequence[Member], name: str, peer_url: str) -> lis
             )
         else:
             continue
-        problems.append(to_problem(message))
+        problems.append(to_notice(message))
     return problems
 
 
@@ -424,11 +424,9 @@ def _format_alarm_hint(alarm: Alarm) -> str:
     return f"{ALARM_HINTS[alarm.kind]}; the commands are in {alarm.guide}"
 
 
-def _describe_unhealthy(member: Member) -> Problem:
+def _describe_unhealthy(member: Member) -> Notice:
     state = "unhealthy" if member.healthy is False else "of unknown health"
-    return to_problem(
-        f"etcd member {member.display_name} is {state}: {member.error or 'no answer'}"
-    )
+    return to_notice(f"etcd member {member.display_name} is {state}: {member.error or 'no answer'}")
 
 
 def _summarize_unhealthy_voters(members: Iterable[Member]) -> str:

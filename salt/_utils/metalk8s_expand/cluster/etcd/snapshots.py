@@ -36,7 +36,7 @@ from metalk8s_expand.platform.errors import (
     QuorumError,
     UnreachableError,
 )
-from metalk8s_expand.platform.messages import to_problem
+from metalk8s_expand.platform.messages import to_notice
 from metalk8s_expand.platform.parsing.addresses import is_ipv6
 from metalk8s_expand.platform.sanitize import escape_control_chars
 
@@ -132,7 +132,7 @@ def take_snapshot(
             "no voting etcd member is healthy, so no snapshot can be taken",
             code="snapshot-no-healthy-member",
             problems=[
-                to_problem(f"{voter.display_name}: {voter.error or 'not healthy'}")
+                to_notice(f"{voter.display_name}: {voter.error or 'not healthy'}")
                 for voter in quorum.list_voters(members)
             ],
             log=LOG_LOCATION,
@@ -212,7 +212,7 @@ class _Download:
         raise UnreachableError(
             "no etcd member delivers a valid snapshot, so no member is added or removed",
             code="snapshot-failed",
-            problems=list(map(to_problem, problems)),
+            problems=list(map(to_notice, problems)),
             hint=(
                 f"fix these problems; to continue without a snapshot, set {PILLAR_PATH}:enabled:"
                 " false"

@@ -24,7 +24,7 @@ from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_name
 from metalk8s_expand.platform.messages import (
     Command,
     Hint,
-    Problem,
+    Notice,
     Text,
     build_command,
     join_hints,
@@ -56,7 +56,7 @@ class Duplicate:
     sole_address: str | None = None
 
     @property
-    def problem(self) -> Problem:
+    def problem(self) -> Notice:
         return label_with_node(self.code, self.name, join_hints([self.description, self.hint]))
 
 
@@ -67,14 +67,14 @@ class Survey:
     # The machines that are running now.
     duplicates: list[Duplicate] = field(default_factory=list)
     # Traces of machines that may be off again.
-    warnings: list[Problem] = field(default_factory=list)
+    warnings: list[Notice] = field(default_factory=list)
     # The queried minions for which a machine has responded.
     responsive: set[str] = field(default_factory=set)
     # The queried minions for which no machine has responded.
     unresponsive: set[str] = field(default_factory=set)
 
     @property
-    def problems(self) -> list[Problem]:
+    def problems(self) -> list[Notice]:
         return [duplicate.problem for duplicate in self.duplicates]
 
     def find_conflict(self, node: NodeSpec) -> Duplicate | None:

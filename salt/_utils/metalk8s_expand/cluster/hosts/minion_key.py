@@ -13,7 +13,7 @@ from metalk8s_expand.platform.errors import (
     DeployError,
     UnreachableError,
 )
-from metalk8s_expand.platform.messages import Command, Hint, Problem, build_command, to_problem
+from metalk8s_expand.platform.messages import Command, Hint, Notice, build_command, to_notice
 from metalk8s_expand.platform.remote.reset_host import LIST_MINION_UNITS, MINION_UNIT_PREFIX
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.salt.keys import ACCEPTED, HELD, PENDING, Keys
@@ -188,7 +188,7 @@ def reconnect(
         try:
             return _accept_and_ping(keys, ping, target.name, read_fingerprint(ssh, target))
         except UnreachableError as error:
-            return Pending([to_problem(error.summary)])
+            return Pending([to_notice(error.summary)])
 
     yield from poll(wait, attempt, clock)
 
@@ -214,9 +214,9 @@ def _wait_for_key(keys: Keys, ssh: SshClient, target: Target, wait: Wait, clock:
     A running minion whose key was deleted does not send it again until it restarts.
     """
 
-    def check_key() -> list[Problem]:
+    def check_key() -> list[Notice]:
         has_arrived = keys.public_key(target.name)
-        return [] if has_arrived else [to_problem("no key of this name has arrived")]
+        return [] if has_arrived else [to_notice("no key of this name has arrived")]
 
     before_restart = replace(wait, timeout=min(KEY_ARRIVAL_TIMEOUT_S, wait.timeout))
     after_restart = replace(wait, timeout=max(0.0, wait.timeout - KEY_ARRIVAL_TIMEOUT_S))
@@ -234,7 +234,7 @@ def _wait_for_minion_units(ssh: SshClient, target: Target, timeout: float, clock
     def check_units() -> Pending | None:
         if MINION_UNIT_PREFIX not in ssh.run(target, LIST_MINION_UNITS).stdout:
             return None
-        return Pending([to_problem(f"a systemd unit {MINION_UNIT_PREFIX}* is still running")])
+        return Pending([to_notice(f"a systemd unit {MINION_UNIT_PREFIX}* is still running")])
 
     wait = Wait(
         "MetalK8s to upgrade or restart the minion",
@@ -268,10 +268,10 @@ def _accept_and_ping(keys: Keys, ping: RepeatedJob, name: str, fingerprint: str)
     if not is_accepted:
         command = Command(f"salt-key --print {name}")
         message = Hint(f"its key is in {directory} and not accepted; show it with: ", command)
-        return Pending([to_problem(message)])
+        return Pending([to_notice(message)])
     returns = ping.read_late_returns([name]) or ping.send([name])
     if name not in returns or returns[name].value is not True:
-        return Pending([to_problem("the minion does not respond to test.ping")])
+        return Pending([to_notice("the minion does not respond to test.ping")])
     return None
 
 

@@ -18,7 +18,7 @@ from metalk8s_expand.cluster.nodes.presence import Preparation
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_name
-from metalk8s_expand.platform.messages import Hint, Problem, build_command, label_with_node
+from metalk8s_expand.platform.messages import Hint, Notice, build_command, label_with_node
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 
@@ -73,7 +73,7 @@ def hold_keys(cluster: ClusterContext, names: Sequence[str]) -> None:
         cluster.keys().hold(names)
 
 
-def describe_trusted(name: str) -> Problem:
+def describe_trusted(name: str) -> Notice:
     message = Hint(
         "it is not a node yet, but the master trusts its minion; to end that: ",
         build_command("prepare", name),

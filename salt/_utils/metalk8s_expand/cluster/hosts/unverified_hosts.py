@@ -13,7 +13,7 @@ from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.console.formatting import MAX_FIRST_NAMES, format_names
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.messages import Hint, Problem, build_command, to_problem
+from metalk8s_expand.platform.messages import Hint, Notice, build_command, to_notice
 from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.ssh.host_keys import KEYSCAN_TYPES, HostKey
 from metalk8s_expand.platform.ssh.process import run_on_all
@@ -35,7 +35,7 @@ MINION_TIMEOUT_S = 15.0
 
 def find_warnings(
     opts: Mapping[str, Any], settings: Settings, nodes: Iterable[NodeSpec]
-) -> list[Problem]:
+) -> list[Notice]:
     """Return a warning that names the ``nodes`` for which any host key would be accepted."""
     if settings.host_keys != HOST_KEYS_ACCEPT_NEW:
         return []
@@ -48,12 +48,12 @@ def find_warnings(
         f" {shared.known_hosts}, and the declaration has host_keys: {HOST_KEYS_ACCEPT_NEW}. ",
         _advise_declaring(names),
     )
-    return [to_problem(message)]
+    return [to_notice(message)]
 
 
 def predict_rejections(
     opts: Mapping[str, Any], settings: Settings, nodes: Iterable[NodeSpec], is_declared: bool
-) -> list[Problem]:
+) -> list[Notice]:
     """Return a warning that names the ``nodes`` whose login would fail for lack of a host key.
 
     The login can still succeed if the master's SSH configuration gives the host an alias.
@@ -69,7 +69,7 @@ def predict_rejections(
         f" {shared.known_hosts}, and a run rejects an unknown host. ",
         _advise_declaring(names) if is_declared else UNDECLARED_ADVICE,
     )
-    return [Problem("host-key-unknown", message)]
+    return [Notice("host-key-unknown", message)]
 
 
 def find_rejected_key(

@@ -38,11 +38,11 @@ from metalk8s_expand.platform.kubernetes.objects import (
 from metalk8s_expand.platform.messages import (
     Command,
     Hint,
-    Problem,
+    Notice,
     Text,
     build_command,
     describe_node,
-    to_problem,
+    to_notice,
 )
 from metalk8s_expand.platform.parsing.addresses import canonicalize
 from metalk8s_expand.platform.parsing.schema import get_nested_string
@@ -107,10 +107,10 @@ def build_test_command(names: Sequence[str]) -> Command:
     return build_command("health", *selection, probe=True)
 
 
-def describe_untested(names: Sequence[str]) -> Problem:
+def describe_untested(names: Sequence[str]) -> Notice:
     """Say what these checks leave untested, because it would take starting a Pod."""
     command = build_test_command(names)
-    return to_problem(Hint("whether the nodes start new Pods; test it with ", command))
+    return to_notice(Hint("whether the nodes start new Pods; test it with ", command))
 
 
 def is_deployed(node_obj: NodeObject) -> bool:
@@ -145,7 +145,7 @@ def list_ready_names(nodes: Iterable[NodeObject]) -> list[str]:
     return [get_name(node_obj) for node_obj in nodes if is_ready(node_obj)]
 
 
-def find_node_problems(node: NodeSpec, node_obj: NodeObject | None) -> list[Problem]:
+def find_node_problems(node: NodeSpec, node_obj: NodeObject | None) -> list[Notice]:
     """Check that the Node exists, is Ready, and has the declared roles, labels and taints.
 
     This is the part of the verdict that takes no further request, which is all that ``status``
@@ -161,11 +161,11 @@ def find_node_problems(node: NodeSpec, node_obj: NodeObject | None) -> list[Prob
                 for value in (change.found, change.wanted)
             )
             message = f"{change.path} is {found}, declared {wanted}"
-            problems.append(Problem("node-drift", message, node.name, f"Node {node.name}: "))
+            problems.append(Notice("node-drift", message, node.name, f"Node {node.name}: "))
     return problems
 
 
-def find_ready_problems(node_obj: NodeObject | PodObject) -> list[Problem]:
+def find_ready_problems(node_obj: NodeObject | PodObject) -> list[Notice]:
     if is_ready(node_obj):
         return []
     message = f"is not Ready: {_explain_not_ready(node_obj)}"
@@ -182,7 +182,7 @@ def is_renewal(before: str, after: str) -> bool:
 
 def find_silent_kubelets(
     baseline: Heartbeats, current: Heartbeats, names: Iterable[str]
-) -> dict[str, Problem]:
+) -> dict[str, Notice]:
     """Return a problem for each node whose Lease has not been renewed since the baseline."""
     problems = {}
     for name in names:
@@ -225,7 +225,7 @@ def _find_newest_renewal(heartbeats: Heartbeats) -> float:
 
 def find_blocking_conditions(
     node_obj: NodeObject, advice: Mapping[str, Text] = BLOCKING_CONDITIONS
-) -> list[Problem]:
+) -> list[Notice]:
     """Check for the conditions in ``advice``, which keep new Pods off the Node."""
     problems = []
     for condition in _get_conditions(node_obj):
@@ -237,13 +237,13 @@ def find_blocking_conditions(
     return problems
 
 
-def find_pressure(node_obj: NodeObject) -> list[Problem]:
+def find_pressure(node_obj: NodeObject) -> list[Notice]:
     return find_blocking_conditions(node_obj, PRESSURE_ADVICE)
 
 
 def find_cordon_problems(
     node_obj: NodeObject, declared: bool = True, advice: Text | None = None
-) -> list[Problem]:
+) -> list[Notice]:
     """Say who has cordoned the Node, if anyone, and what to run next.
 
     ``advice`` is that of an unfinished operation in which the node takes part.
@@ -276,7 +276,7 @@ def find_cordon_problems(
     return [describe_node("node-cordoned", name, Hint(f"is cordoned by {cordoned_by}: ", hint))]
 
 
-def find_out_of_service_problems(node_obj: NodeObject) -> list[Problem]:
+def find_out_of_service_problems(node_obj: NodeObject) -> list[Notice]:
     """Check for the out-of-service taint on a Ready Node, from which it evicts all Pods."""
     key, name = manifest.OUT_OF_SERVICE_TAINT.key, get_name(node_obj)
     if not is_ready(node_obj) or all(taint["key"] != key for taint in get_taints(node_obj)):
@@ -298,7 +298,7 @@ def list_static_pod_manifests(node_roles: Iterable[str]) -> list[str]:
     ]
 
 
-def find_unready_static_pods(node: NodeSpec, pods: Iterable[PodObject]) -> dict[str, list[Problem]]:
+def find_unready_static_pods(node: NodeSpec, pods: Iterable[PodObject]) -> dict[str, list[Notice]]:
     """Return the problems of the node's static Pods that are missing or not Ready, by Pod name."""
     pods_by_name = {}
     for pod in pods:
@@ -308,13 +308,13 @@ def find_unready_static_pods(node: NodeSpec, pods: Iterable[PodObject]) -> dict[
     for component in list_static_pod_components(node):
         name = f"{component}-{node.name}"
         if name not in pods_by_name:
-            unready[name] = [to_problem(f"Pod {SYSTEM_NAMESPACE}/{name} does not exist")]
+            unready[name] = [to_notice(f"Pod {SYSTEM_NAMESPACE}/{name} does not exist")]
         elif problems := find_pod_problems(f"Pod {name}", pods_by_name[name]):
             unready[name] = problems
     return unready
 
 
-def find_agent_problems(pods: Iterable[PodObject]) -> list[Problem]:
+def find_agent_problems(pods: Iterable[PodObject]) -> list[Notice]:
     """Return a message for each agent among ``pods`` that is not Ready.
 
     A missing one is not reported, because which ones a node needs depends on how it was deployed.
@@ -329,13 +329,13 @@ def find_agent_problems(pods: Iterable[PodObject]) -> list[Problem]:
     return problems
 
 
-def find_pod_problems(subject: str, pod: PodObject) -> list[Problem]:
+def find_pod_problems(subject: str, pod: PodObject) -> list[Notice]:
     """Return a message that starts with ``subject`` unless the Pod is Ready."""
     if is_ready(pod):
         return []
     # The condition only lists the unready containers.
     reason = explain_containers(pod) or _explain_not_ready(pod)
-    return [to_problem(f"{subject} is not Ready: {reason}")]
+    return [to_notice(f"{subject} is not Ready: {reason}")]
 
 
 def count_replicas(deployment: JsonMapping) -> tuple[int, int]:
@@ -345,14 +345,14 @@ def count_replicas(deployment: JsonMapping) -> tuple[int, int]:
     return int(spec.get("replicas", 1)), status.get("availableReplicas") or 0
 
 
-def find_endpoint_problems(address: str, slices: Sequence[JsonMapping]) -> list[Problem]:
+def find_endpoint_problems(address: str, slices: Sequence[JsonMapping]) -> list[Notice]:
     """Check that an address is a ready endpoint in the EndpointSlices of a Service."""
     address = canonicalize(address)
     ready = sorted(set(list_ready_addresses({"items": slices})))
     if address in ready:
         return []
     message = f"endpoints of the Service lack {address}: the ready addresses are "
-    return [to_problem(message + (", ".join(ready) or "none"))]
+    return [to_notice(message + (", ".join(ready) or "none"))]
 
 
 def list_ready_addresses(endpoints: JsonMapping) -> Iterator[str]:
@@ -392,7 +392,7 @@ def find_member(node: NodeSpec, members: Sequence[Member] | None) -> Member | No
 
 def explain_broken_member(
     member: Member, node: NodeSpec, list_pods: Callable[[str], Iterable[PodObject]]
-) -> Problem | None:
+) -> Notice | None:
     """Return why a node's member cannot recover, with the commands that replace it, or None."""
     if member.healthy is True:
         return None
@@ -425,7 +425,7 @@ def explain_broken_member(
         )
     else:
         return None
-    return to_problem(Hint(cause, node.replace_commands(), alternative))
+    return to_notice(Hint(cause, node.replace_commands(), alternative))
 
 
 def _has_panicked(container: ContainerStatus) -> bool:
@@ -440,19 +440,19 @@ def _has_panicked(container: ContainerStatus) -> bool:
 
 def find_member_problems(
     node: NodeSpec, members: Sequence[Member], check_cluster_id: bool = True
-) -> list[Problem]:
+) -> list[Notice]:
     """Check that an etcd node's member is a healthy, up-to-date voter in the same cluster."""
     if not node.is_etcd:
         return []
     if not node.address:
-        return [to_problem(f"the address of {node.name} is unknown, and with it its etcd member")]
+        return [to_notice(f"the address of {node.name} is unknown, and with it its etcd member")]
     member = find_member(node, members)
     if member is None:
         url = etcd_members.format_peer_url(node.address)
-        return [to_problem(f"etcd has no member at {url}, the address of {node.name}")]
+        return [to_notice(f"etcd has no member at {url}, the address of {node.name}")]
     problems = quorum.find_identity_problems(members) if check_cluster_id else []
     if member.learner:
-        problems.append(to_problem(f"etcd member {member.display_name} is still a learner"))
+        problems.append(to_notice(f"etcd member {member.display_name} is still a learner"))
     return problems + quorum.find_readiness_problems(members, member)
 
 

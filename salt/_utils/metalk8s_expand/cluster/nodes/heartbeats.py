@@ -20,7 +20,7 @@ from metalk8s_expand.platform.errors import DeadlineError, UnreachableError
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube, drop_managed_fields, explain_forbidden
 from metalk8s_expand.platform.kubernetes.objects import get_name, parse_timestamp
-from metalk8s_expand.platform.messages import Problem, to_problem
+from metalk8s_expand.platform.messages import Notice, to_notice
 
 log = logging.getLogger(__name__)
 
@@ -71,19 +71,19 @@ class HeartbeatWatch:
     kube: Kube
     baseline: Heartbeats
 
-    def find_silent(self, names: Collection[str]) -> dict[str, Problem]:
+    def find_silent(self, names: Collection[str]) -> dict[str, Notice]:
         current = read_heartbeats(self.kube, None if self._should_list(names) else names)
         return health.find_silent_kubelets(self.baseline, current, names)
 
-    def find_problems(self, name: str) -> list[Problem]:
+    def find_problems(self, name: str) -> list[Notice]:
         return list(self.find_silent([name]).values())
 
-    def wait(self, names: Sequence[str], clock: Clock) -> dict[str, Problem]:
+    def wait(self, names: Sequence[str], clock: Clock) -> dict[str, Notice]:
         """Return the kubelets that are still silent after ``RENEWAL_TIMEOUT_S``."""
         log.debug("waiting for %s kubelets to renew their Leases", len(names))
         silent = health.find_silent_kubelets(self.baseline, self.baseline, names)
 
-        def poll() -> list[Problem]:
+        def poll() -> list[Notice]:
             nonlocal silent
             silent = self.find_silent(silent)
             return list(silent.values())
@@ -117,9 +117,7 @@ def watch_kubelet(kube: Kube, name: str, renewed: str | None = None) -> Heartbea
     return HeartbeatWatch(kube, {name: Heartbeat(renewed)})
 
 
-def find_unresponsive_kubelets(
-    kube: Kube, names: Sequence[str], clock: Clock
-) -> dict[str, Problem]:
+def find_unresponsive_kubelets(kube: Kube, names: Sequence[str], clock: Clock) -> dict[str, Notice]:
     """Return the kubelets that have stopped renewing. Only an overdue one is waited for."""
     watch = watch_heartbeats(kube)
     overdue = health.find_overdue(watch.baseline, names)
@@ -194,7 +192,7 @@ class KubeletMonitor:
             if self.has_renewed or is_dead:
                 return self.has_renewed
             # Only gaps between the polls can leave the result undecided until the timeout.
-            return Pending([to_problem("the API server is slow")])
+            return Pending([to_notice("the API server is slow")])
 
         timeout = 5 * LEASE_DURATION_S
         wait = Wait(

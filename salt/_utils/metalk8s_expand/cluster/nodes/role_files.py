@@ -12,7 +12,7 @@ from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE
-from metalk8s_expand.platform.messages import Problem, to_problem
+from metalk8s_expand.platform.messages import Notice, to_notice
 from metalk8s_expand.platform.remote.clear_etcd import DATA_DIRECTORY, STOP_TIMEOUT_S
 from metalk8s_expand.platform.salt.minions import Minions
 from metalk8s_expand.platform.sanitize import sanitize
@@ -27,9 +27,9 @@ def remove_static_pods(minions: Minions, name: str, node_roles: Iterable[str]) -
 def wait_for_etcd_to_stop(kube: Kube, name: str, clock: Clock) -> None:
     """Wait for the mirror Pod to go, which the kubelet deletes once the container has stopped."""
 
-    def find_problems() -> list[Problem]:
+    def find_problems() -> list[Notice]:
         pod = kube.pod(SYSTEM_NAMESPACE, f"etcd-{name}")
-        return [to_problem(f"Pod etcd-{name} still exists")] if pod else []
+        return [to_notice(f"Pod etcd-{name} still exists")] if pod else []
 
     hint = "check that its kubelet is running, and run the same command again"
     wait_until(Wait("its etcd to stop", STOP_TIMEOUT_S, node=name, hint=hint), find_problems, clock)

@@ -18,7 +18,7 @@ from metalk8s_expand.platform.kubernetes.objects import (
     get_metadata,
     get_name,
 )
-from metalk8s_expand.platform.messages import Command, Hint, Problem, build_command, describe_node
+from metalk8s_expand.platform.messages import Command, Hint, Notice, build_command, describe_node
 from metalk8s_expand.platform.sanitize import sanitize
 
 # The state that the ``status`` command and reports show for such a node.
@@ -36,7 +36,7 @@ def is_terminating(node_obj: ApiObject | None) -> bool:
     return bool(get_metadata(node_obj or {}).get("deletionTimestamp"))
 
 
-def describe(node_obj: NodeObject) -> Problem:
+def describe(node_obj: NodeObject) -> Notice:
     finalizers = node_obj["metadata"].get("finalizers") or ()
     names = format_first_names([sanitize(name, MAX_FINALIZER_LENGTH) for name in finalizers])
     message = f"is terminating (finalizers: {names or 'none'})"
@@ -65,7 +65,7 @@ def build_hint(node_obj: NodeObject, declared: NodeSpec | None = None) -> Hint:
     return hint
 
 
-def explain(node_obj: NodeObject, declared: NodeSpec | None = None) -> Problem:
+def explain(node_obj: NodeObject, declared: NodeSpec | None = None) -> Notice:
     return describe(node_obj).extend(": ", build_hint(node_obj, declared))
 
 
@@ -81,7 +81,7 @@ def build_error(
     node_obj: NodeObject,
     operation: str,
     declared: NodeSpec | None = None,
-    problems: Sequence[Problem] = (),
+    problems: Sequence[Notice] = (),
 ) -> ConflictError:
     return ConflictError(
         f"cannot {operation} the node: {describe(node_obj).text}",

@@ -16,10 +16,10 @@ from metalk8s_expand.platform.kubernetes.objects import PodObject, get_labels, p
 from metalk8s_expand.platform.messages import (
     Command,
     Hint,
-    Problem,
+    Notice,
     Text,
     serialize_commands,
-    to_problem,
+    to_notice,
 )
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -83,8 +83,8 @@ class BlockedPod:
         return f"Pod {self.pod} {state}: {self.detail}"
 
     @property
-    def problem(self) -> Problem:
-        return to_problem(Hint(f"{self}. To resolve it, ", self.hint))
+    def problem(self) -> Notice:
+        return to_notice(Hint(f"{self}. To resolve it, ", self.hint))
 
     def as_dict(self) -> BlockedPodData:
         return {

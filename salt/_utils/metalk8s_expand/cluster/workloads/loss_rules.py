@@ -29,12 +29,12 @@ from metalk8s_expand.platform.kubernetes.objects import (
 )
 from metalk8s_expand.platform.messages import (
     Hint,
-    Problem,
+    Notice,
     Text,
     join_hints,
     load_hint,
     serialize_commands,
-    to_problem,
+    to_notice,
 )
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -223,7 +223,7 @@ def _matches(loss: Loss, pattern: str) -> bool:
     return fnmatchcase(loss.name, pattern) and (is_in_scope or not loss.name.endswith(DATA_SUFFIX))
 
 
-def describe_losses(losses: Iterable[Loss]) -> list[Problem]:
+def describe_losses(losses: Iterable[Loss]) -> list[Notice]:
     """Return one row for each workload, or whatever else loses something."""
     groups: dict[str, list[Loss]] = {}
     for loss in losses:
@@ -243,13 +243,13 @@ def describe_losses(losses: Iterable[Loss]) -> list[Problem]:
         first = min(group, key=lambda loss: list(LossCode).index(loss.code))
         nodes = {loss.node for loss in group}
         node = nodes.pop() if len(nodes) == 1 else None
-        rows.append(Problem(first.code, Hint(f"{subject} ", join_hints(parts)), node))
+        rows.append(Notice(first.code, Hint(f"{subject} ", join_hints(parts)), node))
     return rows
 
 
 def find_unapproved(
     losses: Iterable[Loss], approved: Iterable[Mapping[str, Any]], has_begun: bool
-) -> list[Problem]:
+) -> list[Notice]:
     """Describe the losses that need consent, and that a stored plan does not list.
 
     The drains of a plan that ``has_begun`` may have moved Pods to its later nodes.
@@ -268,7 +268,7 @@ def find_unapproved(
         left[key] -= loss.count
         if left[key] < 0:
             new.append(loss)
-    return [to_problem(Hint("a loss that it did not show: ", row)) for row in describe_losses(new)]
+    return [to_notice(Hint("a loss that it did not show: ", row)) for row in describe_losses(new)]
 
 
 def load_loss(data: LossData) -> Loss:

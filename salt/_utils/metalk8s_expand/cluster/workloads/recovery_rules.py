@@ -31,7 +31,7 @@ from metalk8s_expand.platform.kubernetes.objects import (
     PodObject,
     get_annotations,
 )
-from metalk8s_expand.platform.messages import Problem
+from metalk8s_expand.platform.messages import Notice
 from metalk8s_expand.platform.sanitize import sanitize
 
 NOT_RECOVERED_CODE = "workload-not-recovered"
@@ -171,8 +171,8 @@ def build_shortage_loss(node: str, workload: Owner, reason: str) -> Loss:
     return build_loss(LossCode.WORKLOAD, node, workload, "lacks Pods", detail=reason, wait=wait)
 
 
-def describe_shortage(workload: Owner, reason: str) -> Problem:
-    return Problem(NOT_RECOVERED_CODE, f"{workload} has not recovered: {reason}")
+def describe_shortage(workload: Owner, reason: str) -> Notice:
+    return Notice(NOT_RECOVERED_CODE, f"{workload} has not recovered: {reason}")
 
 
 def _get_creation(pod: PodObject) -> str:

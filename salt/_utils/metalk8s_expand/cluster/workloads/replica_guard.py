@@ -37,7 +37,7 @@ from metalk8s_expand.platform.kubernetes.objects import (
     get_labels,
     get_name,
 )
-from metalk8s_expand.platform.messages import Problem, label_with_node
+from metalk8s_expand.platform.messages import Notice, label_with_node
 
 DNS_LABEL, DNS_APP = "k8s-app", "kube-dns"
 QUORUM_RISK = "may lose its quorum"
@@ -88,7 +88,7 @@ def predict_losses(
             yield replace(loss, detail=detail, wait=None) if group else loss
 
 
-def find_budget_problems(kube: Kube, node: str, staying: Sequence[PodObject]) -> Iterator[Problem]:
+def find_budget_problems(kube: Kube, node: str, staying: Sequence[PodObject]) -> Iterator[Notice]:
     """The staying Pods are all down at once, so their budget must spare that many at its best."""
     ready = list(filter(is_up, staying))
     for namespace in sorted({pod["metadata"]["namespace"] for pod in ready}):

@@ -21,7 +21,7 @@ from metalk8s_expand.deployments.resolver import DEPLOYMENTS
 from metalk8s_expand.deployments.standalone import proxies as standalone_proxies
 from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_name
-from metalk8s_expand.platform.messages import to_problem
+from metalk8s_expand.platform.messages import to_notice
 from metalk8s_expand.runs.operation import Operation
 
 __all__ = ["Proxies", "inspect_proxies"]
@@ -136,7 +136,7 @@ def note_declared_masters(operation: Operation, removed: Collection[str]) -> Non
             f"the API proxies list {format_first_names(masters)} as long as the declaration does;"
             " they skip a server that does not respond"
         )
-        operation.notes.append(to_problem(note))
+        operation.notes.append(to_notice(note))
 
 
 def _is_declared_master(settings: Settings, name: str) -> bool:

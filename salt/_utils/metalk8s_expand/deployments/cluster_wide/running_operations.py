@@ -11,7 +11,7 @@ from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import LockedError, raise_if_error
 from metalk8s_expand.platform.kubernetes.objects import get_annotations, get_name
-from metalk8s_expand.platform.messages import Command, Hint, Problem, build_command, to_problem
+from metalk8s_expand.platform.messages import Command, Hint, Notice, build_command, to_notice
 from metalk8s_expand.platform.salt import running_jobs
 from metalk8s_expand.platform.salt.running_jobs import RunnerProcess
 from metalk8s_expand.runs.context import RunContext
@@ -44,7 +44,7 @@ HINT = Hint(
 )
 
 
-def list_operations(cluster: ClusterContext, ignored_jobs: Collection[str] = ()) -> list[Problem]:
+def list_operations(cluster: ClusterContext, ignored_jobs: Collection[str] = ()) -> list[Notice]:
     """Describe the MetalK8s orchestrations that are running on this master, one message for each.
 
     This includes orchestrations left by earlier commands of this extension, and those whose SLS
@@ -68,7 +68,7 @@ def list_operations(cluster: ClusterContext, ignored_jobs: Collection[str] = ())
             description += f", job {runner.job}"
         if not operation and (deploying := _list_deploying_nodes(cluster)):
             description += f"; MetalK8s deploys {format_first_names(deploying)}"
-        descriptions.append(to_problem(description))
+        descriptions.append(to_notice(description))
     if active_run:
         descriptions.append(active_run)
     log.debug("%s other orchestrations are running on this master", len(descriptions))
@@ -92,7 +92,7 @@ def watch(run: RunContext) -> Callable[[], None]:
 
     Once it has raised, it always does, because an upgrade pauses between its orchestrations.
     """
-    found: list[Problem] = []
+    found: list[Notice] = []
 
     def ensure_alone() -> None:
         if not found and list_operations(run.cluster, run.journal.known_jobs):
@@ -104,7 +104,7 @@ def watch(run: RunContext) -> Callable[[], None]:
 
 
 def build_error(
-    running: Sequence[Problem], consequence: str = DEFAULT_CONSEQUENCE
+    running: Sequence[Notice], consequence: str = DEFAULT_CONSEQUENCE
 ) -> LockedError | None:
     if not running:
         return None
@@ -114,19 +114,19 @@ def build_error(
     )
 
 
-def choose_hint(running: Sequence[Problem]) -> Hint:
+def choose_hint(running: Sequence[Notice]) -> Hint:
     if any(problem.code == ACTIVE_RUN_CODE for problem in running):
         return Hint("wait until it finishes; to follow it: ", build_command("status", follow=True))
     return HINT
 
 
-def _describe_active_run(cluster: ClusterContext) -> Problem | None:
+def _describe_active_run(cluster: ClusterContext) -> Notice | None:
     """Describe the run of another process on this master that holds the lock, if there is one."""
     lease = rules.parse_lease(cluster.leases().get())
     if not lease or not lease.holder or lease.process == holder.identify_process():
         return None
     message = f"another run is active: {lease.description}"
-    return Problem(ACTIVE_RUN_CODE, message) if holder.is_running(lease.process) else None
+    return Notice(ACTIVE_RUN_CODE, message) if holder.is_running(lease.process) else None
 
 
 def _list_deploying_nodes(cluster: ClusterContext) -> list[str]:

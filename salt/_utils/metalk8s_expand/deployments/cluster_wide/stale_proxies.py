@@ -17,7 +17,7 @@ from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.kubernetes.api import MAX_CONNECTIONS
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import NodeObject
-from metalk8s_expand.platform.messages import Hint, Problem, join_hints
+from metalk8s_expand.platform.messages import Hint, Notice, join_hints
 from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.salt import orchestration_result
 
@@ -70,10 +70,10 @@ def record_update(
     if updated:
         names = format_first_names(updated)
         message = f"updated the list of API servers in the API proxy on {names}"
-        operation.notes.append(Problem("api-proxies-updated", message))
+        operation.notes.append(Notice("api-proxies-updated", message))
     if skipped := sorted(stale & excused):
         message = describe_stale(skipped)
-        operation.notes.append(Problem("api-proxies-skipped", message))
+        operation.notes.append(Notice("api-proxies-skipped", message))
     if remaining := sorted(stale - excused):
         text = Hint(
             f"the update of the API proxy on {format_first_names(remaining)} is not complete"
@@ -84,7 +84,7 @@ def record_update(
             if untried := [name for name in remaining if name not in returns]:
                 text = Hint(text, f"; it was not attempted on {format_first_names(untried)}")
         text = Hint(text, "; run the same command again while these nodes and their minions are up")
-        operation.problems.append(Problem("api-proxies-outdated", text))
+        operation.problems.append(Notice("api-proxies-outdated", text))
 
 
 def describe_stale(names: Sequence[str]) -> str:

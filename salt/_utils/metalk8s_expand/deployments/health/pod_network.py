@@ -23,7 +23,7 @@ from metalk8s_expand.platform.kubernetes.objects import (
     get_name,
     get_taints,
 )
-from metalk8s_expand.platform.messages import Hint, Problem, describe_node
+from metalk8s_expand.platform.messages import Hint, Notice, describe_node
 from metalk8s_expand.platform.sanitize import sanitize
 
 ANY_CONDITION = " or ".join(releases.NETWORK_CONDITIONS)
@@ -36,7 +36,7 @@ class PodNetworkStatus:
     # The names of the nodes that report a working Pod network.
     connected: frozenset[str]
     # For each remaining Ready node, by name: what is wrong, or that it has not reported yet.
-    problems: Mapping[str, Problem]
+    problems: Mapping[str, Notice]
     # Whether the detector counts nodes that are still being deployed as unreachable peers.
     counts_unfinished: bool = False
     # The nodes that are not Ready, although their deployment has at least begun.
@@ -66,7 +66,7 @@ def observe(nodes: Iterable[NodeObject], has_dead_peers: bool = False) -> PodNet
     ``has_dead_peers`` says that new nodes will wait for a dead BGP peer.
     """
     connected, not_ready, condition_types = set(), set(), set()
-    problems: dict[str, Problem] = {}
+    problems: dict[str, Notice] = {}
     for node in nodes:
         name = get_name(node)
         if not health.is_ready(node):
@@ -94,14 +94,14 @@ def has_network_condition(node: NodeObject) -> bool:
     return _find_condition(node) is not None
 
 
-def describe_missing_report(name: str) -> Problem:
+def describe_missing_report(name: str) -> Notice:
     return describe_node("pod-network-unreported", name, f"has not reported {ANY_CONDITION} yet")
 
 
-def find_problems(node: NodeObject) -> list[Problem]:
+def find_problems(node: NodeObject) -> list[Notice]:
     """Check the Node for the condition and the taint that indicate a broken Pod network."""
     name = get_name(node)
-    problems: list[Problem] = []
+    problems: list[Notice] = []
     condition = _find_condition(node)
     if condition is not None and condition.get("status") != "False":
         # An isolated node often reports Unknown, because it needs DNS to find the other nodes.
@@ -116,7 +116,7 @@ def find_problems(node: NodeObject) -> list[Problem]:
     return problems
 
 
-def find_scheduling_problems(node: NodeObject) -> list[Problem]:
+def find_scheduling_problems(node: NodeObject) -> list[Notice]:
     """Check for conditions that keep new Pods off the Node or disconnect them from the network."""
     return find_problems(node) + health.find_blocking_conditions(node)
 

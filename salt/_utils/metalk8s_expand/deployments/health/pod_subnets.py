@@ -15,7 +15,7 @@ from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE, NodeObject, get_name
-from metalk8s_expand.platform.messages import Problem, describe_node
+from metalk8s_expand.platform.messages import Notice, describe_node
 
 HINT = "free a subnet by removing an unused Node, or enlarge the Pod network"
 
@@ -25,7 +25,7 @@ def are_used(kube: Kube) -> bool:
     return bool(_find_system_pod(kube, f"{NODE_DAEMON_LABEL}=flannel"))
 
 
-def find_subnet_problems(node_obj: NodeObject) -> list[Problem]:
+def find_subnet_problems(node_obj: NodeObject) -> list[Notice]:
     if get_pod_cidr(node_obj):
         return []
     message = f"has no podCIDR, so no Pod can start on it; if the Pod network is full, {HINT}"
@@ -34,7 +34,7 @@ def find_subnet_problems(node_obj: NodeObject) -> list[Problem]:
 
 def predict_shortage(
     kube: Kube, nodes: Iterable[NodeObject], names: Collection[str]
-) -> list[Problem]:
+) -> list[Notice]:
     """Return a warning if the Pod network has too few free subnets for these nodes."""
     if not names or not are_used(kube):
         return []
@@ -59,7 +59,7 @@ def predict_shortage(
         f"the Pod network {network} has a free subnet (podCIDR) for {free} of these nodes, and a"
         f" node without one will fail: {format_first_names(waiting)}; {HINT}"
     )
-    return [Problem("pod-cidr-exhausted", message)]
+    return [Notice("pod-cidr-exhausted", message)]
 
 
 def _read_cluster_cidr(kube: Kube) -> str:

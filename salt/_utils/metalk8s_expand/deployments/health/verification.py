@@ -51,10 +51,10 @@ from metalk8s_expand.platform.kubernetes.readiness import (
 from metalk8s_expand.platform.messages import (
     Command,
     Hint,
-    Problem,
+    Notice,
     build_command,
     describe_node,
-    to_problem,
+    to_notice,
 )
 from metalk8s_expand.runs.journal.reader import read_unfinished
 
@@ -117,11 +117,11 @@ class ClusterView:
     snapshot: ClusterSnapshot
     scope: Scope
     # From ``heartbeats``. It takes time to see a renewal, so the caller chooses when to watch.
-    silent_kubelets: Mapping[str, Problem] = field(default_factory=dict)
+    silent_kubelets: Mapping[str, Notice] = field(default_factory=dict)
 
     def judge(
         self, nodes: Iterable[NodeSpec], others: Iterable[str] = ()
-    ) -> dict[str, list[Problem]]:
+    ) -> dict[str, list[Notice]]:
         """Return each node's problems by name, starting with the likely cause of the rest.
 
         ``others`` names Nodes that are judged without any declaration or role.
@@ -142,7 +142,7 @@ class ClusterView:
                 problems.insert(0 if name in ready else len(problems), silence)
         return verdicts
 
-    def _find_faults(self, node: NodeSpec) -> list[Problem]:
+    def _find_faults(self, node: NodeSpec) -> list[Notice]:
         scope, kube = self.scope, self.cluster.kube
         node_obj = self.snapshot.nodes.get(node.name)
         if node_obj is None:
@@ -166,29 +166,29 @@ class ClusterView:
             return health.find_pressure(node_obj) + problems
         return problems
 
-    def _find_member_problems(self, node: NodeSpec) -> list[Problem]:
+    def _find_member_problems(self, node: NodeSpec) -> list[Notice]:
         members = self._members
-        if isinstance(members, Problem):
+        if isinstance(members, Notice):
             return [members]
         alarms = quorum.find_alarm_problems(members) if self.scope.alarms else []
         return alarms + find_member_problems(node, members, self.scope.cluster_id)
 
-    def _audit(self, node_obj: NodeObject) -> list[Problem]:
+    def _audit(self, node_obj: NodeObject) -> list[Notice]:
         problems = pod_subnets.find_subnet_problems(node_obj)
         return problems if problems and self._uses_subnets else []
 
     @cached_property
-    def _members(self) -> Sequence[Member] | Problem:
+    def _members(self) -> Sequence[Member] | Notice:
         """etcd's members, or why they are unknown."""
         if self.snapshot.members is not None:
             return self.snapshot.members
         if self.snapshot.etcd_error:
-            return to_problem(self.snapshot.etcd_error.message)
+            return to_notice(self.snapshot.etcd_error.message)
         etcd = self.cluster.connect_etcd()
         try:
-            return etcd.members() if etcd else to_problem("etcd has no reachable member")
+            return etcd.members() if etcd else to_notice("etcd has no reachable member")
         except ExpandError as error:
-            return to_problem(error.message)
+            return to_notice(error.message)
 
     @cached_property
     def _uses_subnets(self) -> bool:
@@ -197,24 +197,24 @@ class ClusterView:
 
 def _find_static_pod_problems(
     kube: Kube, node: NodeSpec, restarting: Collection[str]
-) -> list[Problem]:
+) -> list[Notice]:
     pods = kube.list_system_pods(node.name)
     excused = {f"{component}-{node.name}" for component in restarting} & set(map(get_name, pods))
     unready = health.find_unready_static_pods(node, pods)
     return [problem for name in unready if name not in excused for problem in unready[name]]
 
 
-def _find_serving_problems(cluster: ClusterContext, node: NodeSpec) -> list[Problem]:
+def _find_serving_problems(cluster: ClusterContext, node: NodeSpec) -> list[Notice]:
     failures = find_api_server_problems(node.address, cluster.ca_path)
     return [
-        *(Problem(API_SERVER_CODE, failure.message, node.name) for failure in failures),
+        *(Notice(API_SERVER_CODE, failure.message, node.name) for failure in failures),
         *health.find_endpoint_problems(node.address, cluster.kube.kubernetes_endpoints()),
     ]
 
 
 def _find_obstacles_to_pods(
     observed: Mapping[str, NodeObject], names: Sequence[str]
-) -> dict[str, list[Problem]]:
+) -> dict[str, list[Notice]]:
     """A kubelet pushes its status, so its Node is Ready even if a firewall blocks its port."""
     if not names:
         return {}
@@ -229,7 +229,7 @@ def _find_obstacles_to_pods(
             f"the API server does not reach the kubelet of {name} at {reason}, so kubectl logs and"
             " exec fail; allow this port on the host and in the network"
         )
-        problems[name].append(Problem("kubelet-unreachable", message, name))
+        problems[name].append(Notice("kubelet-unreachable", message, name))
     return problems
 
 
@@ -254,7 +254,7 @@ def find_node_problems(
     node: NodeSpec | str,
     scope: Scope = EVERYTHING,
     watch: HeartbeatWatch | None = None,
-) -> list[Problem]:
+) -> list[Notice]:
     """Read and judge one node. Given only a name, it is judged by the roles in its labels.
 
     Raises ConflictError if the Node is terminating, because waiting will not make it healthy.
@@ -298,7 +298,7 @@ def _build_wait(what: str, timeout: float, node_name: str) -> Wait:
     )
 
 
-def choose_hint(name: str, problems: Iterable[Problem]) -> Hint | None:
+def choose_hint(name: str, problems: Iterable[Notice]) -> Hint | None:
     """Return a hint for the first of a node's health problems that has any, or None."""
     for problem in problems:
         if problem.code in KUBELET_CODES:
@@ -320,7 +320,7 @@ def serves_as_master(cluster: ClusterContext, node_obj: NodeObject) -> bool:
     return not problems + _find_serving_problems(cluster, master)
 
 
-def find_unready_essential_pods(kube: Kube, node_obj: NodeObject) -> dict[str, list[Problem]]:
+def find_unready_essential_pods(kube: Kube, node_obj: NodeObject) -> dict[str, list[Notice]]:
     """Return the problems of a node's static Pods by name, and under "agents of NODE" the rest."""
     name = get_name(node_obj)
     pods = kube.list_system_pods(name)
@@ -332,7 +332,7 @@ def find_unready_essential_pods(kube: Kube, node_obj: NodeObject) -> dict[str, l
 
 def find_unready_control_plane_pods(
     kube: Kube, excluded: Collection[str] = (), unfinished: Collection[str] = ()
-) -> dict[str, list[Problem]]:
+) -> dict[str, list[Notice]]:
     """Like ``find_unready_essential_pods``, for all Ready masters.
 
     A node with an ``unfinished`` deployment or removal may lack these Pods while it is cordoned.
@@ -348,7 +348,7 @@ def find_unready_control_plane_pods(
 
 def find_addon_problems(
     cluster: ClusterContext, nodes: Iterable[NodeObject] | None = None
-) -> list[Problem]:
+) -> list[Notice]:
     """Check that enough CoreDNS replicas are available.
 
     That means all of them, or one per usable infra node if there are fewer such nodes. A node that
@@ -363,18 +363,18 @@ def find_addon_problems(
     down = sum(health.is_deployed(each) and not health.is_ready(each) for each in schedulable)
     deployment = cluster.kube.deployment(SYSTEM_NAMESPACE, COREDNS)
     if deployment is None:
-        return [to_problem("the Deployment does not exist")]
+        return [to_notice("the Deployment does not exist")]
     desired, available = health.count_replicas(deployment)
     required = max(1, min(len(schedulable), desired) - down) if infra_nodes else 0
     if available >= required:
         return []
     message = f"CoreDNS: {available} of {desired} replicas are available; {required} must be"
-    return [Problem("coredns-unavailable", message)]
+    return [Notice("coredns-unavailable", message)]
 
 
 def find_undeclared_without_member(
     cluster: ClusterContext, snapshot: ClusterSnapshot, declared: Collection[str]
-) -> list[Problem]:
+) -> list[Notice]:
     """Report the etcd Nodes that no run would add back, as after the restore of a snapshot."""
     nodes = snapshot.select_nodes(roles.ETCD) if snapshot.members else []
     addresses = collect_node_addresses({}, nodes)
@@ -396,7 +396,7 @@ def find_undeclared_without_member(
 
 def find_members_without_role(
     members: Sequence[Member], observed: Mapping[str, NodeObject], declared: Collection[str]
-) -> list[Problem]:
+) -> list[Notice]:
     """Report each started etcd member that has no Node with the etcd role."""
     etcd_nodes = [
         node_obj for node_obj in observed.values() if roles.has_role(node_obj, roles.ETCD)
@@ -414,7 +414,7 @@ def find_members_without_role(
         elif name in declared:
             advice = Hint("to see what it needs: ", build_command("plan", name))
         message = f"the etcd member {member.display_name} has no Node with the etcd role; "
-        problems.append(Problem("member-without-node", Hint(message, advice), name))
+        problems.append(Notice("member-without-node", Hint(message, advice), name))
     return problems
 
 
@@ -423,7 +423,7 @@ def find_broken_members(
     snapshot: ClusterSnapshot,
     nodes: Iterable[NodeSpec],
     declared: Mapping[str, NodeSpec],
-) -> dict[str, Problem]:
+) -> dict[str, Notice]:
     """Explain, by name, which of ``nodes`` have an etcd member that must be replaced.
 
     ``declared`` must have all nodes of the pillar, because members are matched by address.
@@ -451,20 +451,20 @@ def ensure_no_alarm(cluster: ClusterContext) -> None:
 
 def find_cluster_problems(
     cluster: ClusterContext, members: Sequence[Member] | None = None
-) -> list[Problem]:
+) -> list[Notice]:
     """Check the health of the API and of etcd. Pass ``members`` to avoid querying etcd again."""
     problems = find_api_problems(cluster.kube)
     etcd = cluster.connect_etcd()
     if etcd is None:
-        return [*problems, to_problem("no Node has the etcd role")]
+        return [*problems, to_notice("no Node has the etcd role")]
     return problems + find_etcd_problems(etcd, members)
 
 
-def find_etcd_problems(etcd: Etcd, members: Sequence[Member] | None = None) -> list[Problem]:
+def find_etcd_problems(etcd: Etcd, members: Sequence[Member] | None = None) -> list[Notice]:
     """Check the health of etcd as a whole. Pass ``members`` to avoid querying it again."""
     if members is None:
         try:
             members = etcd.members()
         except ExpandError as exc:
-            return [to_problem(exc.message)]
+            return [to_notice(exc.message)]
     return quorum.find_health_problems(members)

@@ -15,7 +15,7 @@ from metalk8s_expand.cluster.nodes import cordon, health, manifest
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_annotations, get_labels
-from metalk8s_expand.platform.messages import Command, Hint, Problem, to_problem
+from metalk8s_expand.platform.messages import Command, Hint, Notice, to_notice
 from metalk8s_expand.platform.sanitize import sanitize
 
 UNPIN_HINT = (
@@ -45,7 +45,7 @@ def build_resume_hint(target: str, installed: Iterable[str]) -> Hint:
     )
 
 
-def explain_relabeling(node: NodeSpec, node_obj: NodeObject) -> Problem | None:
+def explain_relabeling(node: NodeSpec, node_obj: NodeObject) -> Notice | None:
     """Return a problem if ``node.version`` differs from a deployed Node's version label."""
     label = get_labels(node_obj).get(manifest.VERSION_LABEL)
     if not label or label == node.version or not health.is_deployed(node_obj):
@@ -63,12 +63,12 @@ def explain_relabeling(node: NodeSpec, node_obj: NodeObject) -> Problem | None:
         f" {node.version}, and only MetalK8s changes the version of a node; ",
         advice,
     )
-    return to_problem(message)
+    return to_notice(message)
 
 
 def explain_interrupted_upgrade(
     node: NodeSpec, node_obj: NodeObject, control_plane: Sequence[NodeObject]
-) -> Problem | None:
+) -> Notice | None:
     """Return a message if a MetalK8s upgrade was interrupted at this deployed Node, or else None.
 
     Such a Node already has the new version label, so it resembles a Node whose first deployment is
@@ -91,7 +91,7 @@ def explain_interrupted_upgrade(
         return None
     labels = [get_labels(other).get(manifest.VERSION_LABEL) for other in control_plane]
     hint = build_resume_hint(target, filter(None, [applied, *labels]))
-    return to_problem(Hint(f"MetalK8s's change of version stopped at {node.name}; ", hint))
+    return to_notice(Hint(f"MetalK8s's change of version stopped at {node.name}; ", hint))
 
 
 def _has_verified_kubelet(node_obj: NodeObject) -> bool:

@@ -7,7 +7,7 @@ from enum import Enum, auto
 
 from metalk8s_expand.cluster.workloads.loss_rules import Loss
 from metalk8s_expand.platform.kubernetes.objects import NodeObject
-from metalk8s_expand.platform.messages import Problem
+from metalk8s_expand.platform.messages import Notice
 
 
 class Outcome(Enum):
@@ -40,9 +40,9 @@ class AddOnInventory:
     losses: tuple[Loss, ...] = ()
     # The names of the image registry's archives on the node, as far as they could be listed.
     archives: tuple[str, ...] = ()
-    warnings: tuple[Problem, ...] = ()
+    warnings: tuple[Notice, ...] = ()
     # The warnings that leave work to the operator once the node is removed.
-    follow_up: tuple[Problem, ...] = ()
+    follow_up: tuple[Notice, ...] = ()
 
 
 @dataclass(frozen=True)

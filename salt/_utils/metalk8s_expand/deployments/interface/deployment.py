@@ -15,7 +15,7 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.host_profile import HostProfile, HostRequirements
 from metalk8s_expand.deployments.interface.traits import Adjustments, PreparationStates, Traits
 from metalk8s_expand.platform.kubernetes.objects import NodeObject
-from metalk8s_expand.platform.messages import Problem
+from metalk8s_expand.platform.messages import Notice
 from metalk8s_expand.platform.salt.minions import Minions
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import Operation
@@ -95,9 +95,9 @@ class AdjustmentPlan:
     """How to deploy some nodes without disrupting the cluster. The keys are node names."""
 
     adjustments: Mapping[str, Adjustments] = field(default_factory=dict)
-    blockers: Mapping[str, Problem] = field(default_factory=dict)
+    blockers: Mapping[str, Notice] = field(default_factory=dict)
     # The disruptions that cannot be avoided.
-    warnings: Sequence[Problem] = ()
+    warnings: Sequence[Notice] = ()
 
 
 class Installer:
@@ -118,7 +118,7 @@ class Installer:
 
     def predict_side_effects(
         self, cluster: ClusterContext, nodes: Sequence[NodeSpec], current: Mapping[str, NodeObject]
-    ) -> list[Problem]:
+    ) -> list[Notice]:
         """Return how add-ons react once these nodes are registered as they are declared."""
         return []
 
@@ -136,7 +136,7 @@ class Installer:
 
     def check_new_host(
         self, run: RunContext, settings: Settings, node: NodeSpec, states: PreparationStates
-    ) -> list[Problem]:
+    ) -> list[Notice]:
         """Run the deployment's host check over SSH, which may install Python on the host."""
         return []
 

@@ -50,7 +50,7 @@ from metalk8s_expand.platform.kubernetes.objects import (
     NodeObject,
     get_annotations,
 )
-from metalk8s_expand.platform.messages import Command, Problem
+from metalk8s_expand.platform.messages import Command, Notice
 from metalk8s_expand.platform.parsing.schema import as_mapping, get_nested_string
 from metalk8s_expand.platform.salt.minions import Minions
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
@@ -169,7 +169,7 @@ class MetalK8sInstaller(Installer):
 
     def predict_side_effects(
         self, cluster: ClusterContext, nodes: Sequence[NodeSpec], current: Mapping[str, NodeObject]
-    ) -> list[Problem]:
+    ) -> list[Notice]:
         return dependents.warn_about_arrivals(cluster.kube, nodes, current)
 
     def explain_unfinished(self, node_obj: NodeObject) -> str | None:

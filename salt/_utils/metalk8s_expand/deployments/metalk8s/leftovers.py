@@ -16,7 +16,7 @@ from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.errors import DeployError, QuorumError
-from metalk8s_expand.platform.messages import Command, Hint, build_command, to_problem
+from metalk8s_expand.platform.messages import Command, Hint, build_command, to_notice
 from metalk8s_expand.platform.parsing.schema import Schema
 from metalk8s_expand.platform.remote import clear_etcd, reset_host
 from metalk8s_expand.platform.sanitize import sanitize
@@ -52,7 +52,7 @@ def clear_salt(run: RunContext, settings: Settings, node: NodeSpec) -> None:
             "cannot clear what Salt has left on the host",
             code="salt-leftovers-not-cleared",
             node=node.name,
-            problems=[to_problem(sanitize(failure))],
+            problems=[to_notice(sanitize(failure))],
             hint="fix that on the host, and run the same command again",
         )
 
@@ -99,7 +99,7 @@ def clear_stale_etcd(
         raise DeployError(
             f"cannot clear the etcd Pod of an earlier deployment, so no member was added: {error}",
             code="stale-etcd-not-cleared",
-            problems=[to_problem(f"already done on the host: {changes}")] if changes else (),
+            problems=[to_notice(f"already done on the host: {changes}")] if changes else (),
             hint=hint,
             log=etcd_learner.LOG_LOCATION,
         )

@@ -29,7 +29,7 @@ from metalk8s_expand.deployments.metalk8s.adjustments.state_calls import (
     list_declarations,
 )
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.messages import Problem
+from metalk8s_expand.platform.messages import Notice
 from metalk8s_expand.platform.salt import generated_sls
 from metalk8s_expand.platform.salt.minions import BATCH_SIZE, PING, find_unresponsive_minions
 from metalk8s_expand.platform.salt.orchestration_result import (
@@ -151,7 +151,7 @@ def _declare(function: str, **arguments: object) -> dict[str, list[object]]:
 
 def check_new_host(
     run: RunContext, settings: Settings, node: NodeSpec, states: PreparationStates
-) -> list[Problem]:
+) -> list[Notice]:
     """Run the states up to MetalK8s's check over salt-ssh. Stop at the first that fails."""
     run.progress(node.name, "plan", "running MetalK8s's own check of the new host")
     opts = run.cluster.opts

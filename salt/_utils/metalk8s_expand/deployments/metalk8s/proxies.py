@@ -39,7 +39,7 @@ from metalk8s_expand.platform.kubernetes.objects import (
     get_name,
 )
 from metalk8s_expand.platform.kubernetes.readiness import find_api_problems
-from metalk8s_expand.platform.messages import Command, Hint, Problem, build_command, label_with_node
+from metalk8s_expand.platform.messages import Command, Hint, Notice, build_command, label_with_node
 from metalk8s_expand.platform.parsing.addresses import join_host_port
 from metalk8s_expand.platform.parsing.schema import Schema, find_schema_error
 from metalk8s_expand.platform.remote import nginx_proxy
@@ -134,7 +134,7 @@ class Proxies:
 
     def find_redundancy_problems(
         self, names: Collection[str], declared: Container[str]
-    ) -> list[Problem]:
+    ) -> list[Notice]:
         """Report each of these nodes that depends on one API server although more are ready."""
         problems = []
         for name in sorted(self.states.keys() & set(names)):
@@ -326,13 +326,13 @@ def read_states(
     return states
 
 
-def describe_wrong_servers(names: Sequence[str]) -> Problem:
+def describe_wrong_servers(names: Sequence[str]) -> Notice:
     message = Hint(
         f"MetalK8s lists the wrong API servers for the API proxy on {format_first_names(names)}; it"
         " reads their addresses from the Salt mine, which is probably outdated; refresh it first: ",
         Command("salt '*' mine.update"),
     )
-    return Problem("api-proxies-outdated", message)
+    return Notice("api-proxies-outdated", message)
 
 
 def restart(cluster: ClusterContext, node_obj: NodeObject, clock: Clock) -> object:

@@ -21,11 +21,11 @@ from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE
 from metalk8s_expand.platform.messages import (
     Command,
     Hint,
-    Problem,
+    Notice,
     build_command,
     join_hints,
     label_with_node,
-    to_problem,
+    to_notice,
 )
 from metalk8s_expand.platform.remote import nginx_proxy
 from metalk8s_expand.platform.sanitize import quote_error
@@ -254,7 +254,7 @@ class Restarts:
                 self.with_wrong_servers.append(name)
         stale_proxies.unmark_stale(kube, self.updated)
 
-    def _describe_broken(self, name: str) -> Problem:
+    def _describe_broken(self, name: str) -> Notice:
         message = Hint(
             "it is not Ready since the restart of its API proxy, so no other proxy is restarted; ",
             metalk8s_proxies.build_repair_hint(self._proxies.nodes[name]),
@@ -285,7 +285,7 @@ def wait_for_nodes(
     ignored_pods: Mapping[str, Collection[str]],
     clock: Clock,
     report_wait: Callable[[str], None],
-) -> dict[str, Problem]:
+) -> dict[str, Notice]:
     """Wait until these nodes' kubelets have reconnected and their essential Pods are Ready.
 
     ``ignored_pods`` maps each node to the Pods that were not Ready before its restart. Call this
@@ -300,16 +300,16 @@ def wait_for_nodes(
     kubelets = {name: watch_kubelet(kube, name) for name in names}
     clock.sleep(STATUS_DELAY_S)
     # The last known problems of each node that has not recovered. None until it has been checked.
-    pending: dict[str, list[Problem] | None] = dict.fromkeys(names)
+    pending: dict[str, list[Notice] | None] = dict.fromkeys(names)
 
-    def check_pending() -> list[Problem]:
+    def check_pending() -> list[Notice]:
         for name in list(pending):
             pending[name] = _find_recovery_problems(kube, name, kubelets[name], ignored_pods[name])
             if not pending[name]:
                 del pending[name]
         if problems := [each for found in pending.values() for each in found or ()]:
             report_wait(describe_problems(problems))
-        return [to_problem(f"{name} has not recovered") for name in pending]
+        return [to_notice(f"{name} has not recovered") for name in pending]
 
     wait = Wait("the nodes to recover", READY_TIMEOUT_S, POLL_INTERVAL_S)
     try:
@@ -325,7 +325,7 @@ def wait_for_nodes(
 
 def _find_recovery_problems(
     kube: Kube, name: str, kubelet: HeartbeatWatch, ignored_pods: Collection[str]
-) -> list[Problem]:
+) -> list[Notice]:
     node_obj = kube.node(name)
     if node_obj is None:
         return []
@@ -336,11 +336,11 @@ def _find_recovery_problems(
     # The kubelet deletes the proxy's mirror Pod before it creates the new one.
     proxy_pod = f"apiserver-proxy-{name}"
     if kube.pod(SYSTEM_NAMESPACE, proxy_pod) is None:
-        problems.append(to_problem(f"Pod {SYSTEM_NAMESPACE}/{proxy_pod} does not exist"))
+        problems.append(to_notice(f"Pod {SYSTEM_NAMESPACE}/{proxy_pod} does not exist"))
     return problems
 
 
-def _describe_unrecovered(name: str, problems: Sequence[Problem | InvalidField]) -> Problem:
+def _describe_unrecovered(name: str, problems: Sequence[Notice | InvalidField]) -> Notice:
     message = Hint(
         "its recovery from the restart of its API proxy was not confirmed in time: ",
         join_hints(problems),

@@ -31,7 +31,7 @@ from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import ExpandError, LockedError, StoppedError, UnreachableError
 from metalk8s_expand.platform.kubernetes.client import Kube, explain_forbidden
 from metalk8s_expand.platform.kubernetes.objects import PodObject, get_labels, get_name
-from metalk8s_expand.platform.messages import Command, Hint, Problem, join_hints, to_problem
+from metalk8s_expand.platform.messages import Command, Hint, Notice, join_hints, to_notice
 from metalk8s_expand.platform.parsing.addresses import canonicalize
 from metalk8s_expand.platform.salt import orchestration_result, saltenv
 from metalk8s_expand.platform.sanitize import sanitize
@@ -110,7 +110,7 @@ def find_ingress_losses(
         external_ips = _read_ingress_addresses(cluster.kube)
     except ExpandError as error:
         masters = [node for node in nodes if roles.has_role(node.node_obj or {}, roles.MASTER)]
-        reason = Hint("cannot tell which node has it: ", error.as_problem)
+        reason = Hint("cannot tell which node has it: ", error.as_notice)
         return {node.name: [_build_ingress_loss(node, reason)] for node in masters}
     advice = Hint(
         "the MetalK8s UI, Grafana and OIDC logins stop working. To move it, change"
@@ -167,7 +167,7 @@ def update_node_lists(
         return
     for node_list in NODE_LISTS:
         if node_list.kind in kinds and (failure := _update_list(removal, node_list, version)):
-            removal.problems.append(Problem("node-list-outdated", failure))
+            removal.problems.append(Notice("node-list-outdated", failure))
     removal.notes += _describe_stale_etcd_endpoints(cluster, nodes, version)
 
 
@@ -196,7 +196,7 @@ def _update_list(removal: Operation, node_list: NodeList, version: str) -> Hint 
     except ExpandError as error:
         return Hint(
             f"{node_list.description} may still list removed nodes: ",
-            error.as_problem,
+            error.as_notice,
             ". To update it, run: ",
             command,
         )
@@ -213,7 +213,7 @@ def _update_list(removal: Operation, node_list: NodeList, version: str) -> Hint 
     return None
 
 
-def _find_upgrade_problems(kube: Kube, version: str) -> list[Problem]:
+def _find_upgrade_problems(kube: Kube, version: str) -> list[Notice]:
     """Return a message if some Nodes are not at ``version``, as in an unfinished upgrade.
 
     The orchestrations that update MetalK8s's lists of nodes must not run then. Each also deploys an
@@ -227,22 +227,22 @@ def _find_upgrade_problems(kube: Kube, version: str) -> list[Problem]:
     if not outdated_nodes:
         return []
     names = format_first_names(outdated_nodes)
-    return [to_problem(f"the upgrade or downgrade of {names} to {version} is not finished")]
+    return [to_notice(f"the upgrade or downgrade of {names} to {version} is not finished")]
 
 
-def _orchestrate(run: RunContext, sls: str, version: str) -> list[Problem]:
+def _orchestrate(run: RunContext, sls: str, version: str) -> list[Notice]:
     """Run an SLS as an orchestration, wait for its result, and return its failures."""
     run.ensure_step_can_start("references")
     jobs = run.cluster.orchestrations()
     job = jobs.generate_job_id()
 
-    def read_failures() -> list[Problem] | Pending:
+    def read_failures() -> list[Notice] | Pending:
         result = jobs.result(job)
         if result is not None:
             return orchestration_result.find_problems(result)
         if jobs.is_dead(job):
-            return [to_problem(f"job {job} exited without a result")]
-        return Pending([to_problem(f"job {job} is still running")])
+            return [to_notice(f"job {job} exited without a result")]
+        return Pending([to_notice(f"job {job} is still running")])
 
     log.debug("starting %s as job %s", sls, job)
     try:
@@ -255,7 +255,7 @@ def _orchestrate(run: RunContext, sls: str, version: str) -> list[Problem]:
 
 def _describe_stale_etcd_endpoints(
     cluster: ClusterContext, removed: Sequence[DepartingNode], version: str
-) -> list[Problem]:
+) -> list[Notice]:
     """Return a note if API servers still have removed nodes in their ``--etcd-servers`` flag.
 
     The flag is not updated here. That would restart every API server, so the operator chooses the
@@ -266,7 +266,7 @@ def _describe_stale_etcd_endpoints(
     try:
         pods = cluster.kube.list_all(SYSTEM_PODS, {"labelSelector": "component=kube-apiserver"})
     except ExpandError as error:
-        return [error.as_problem.prepend("the API servers may still list removed etcd members: ")]
+        return [error.as_notice.prepend("the API servers may still list removed etcd members: ")]
     removed_names = {node.name for node in removed}
     servers = []
     listed: set[str] = set()
@@ -293,7 +293,7 @@ def _describe_stale_etcd_endpoints(
         " and the scheduler restart too. To update them, run one at a time: ",
         join_hints(commands),
     )
-    return [to_problem(hint)]
+    return [to_notice(hint)]
 
 
 def _parse_etcd_hosts(pod: PodObject) -> list[str]:

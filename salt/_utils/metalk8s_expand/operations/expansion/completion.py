@@ -28,7 +28,7 @@ from metalk8s_expand.operations.expansion.verify.final_checks import (
 )
 from metalk8s_expand.platform.clock import run_task
 from metalk8s_expand.platform.errors import DeployError
-from metalk8s_expand.platform.messages import Problem, label_with_node
+from metalk8s_expand.platform.messages import Notice, label_with_node
 from metalk8s_expand.runs.plans import RESTART_PROXIES, UPDATE_PROXIES
 from metalk8s_expand.runs.reports.report import FollowUpData, PhaseName
 
@@ -37,7 +37,7 @@ def finish_run(
     expansion: Expansion,
     plan: Plan,
     already_unready: Collection[str],
-    check_cluster: Callable[[], list[Problem]],
+    check_cluster: Callable[[], list[Notice]],
 ) -> None:
     """Clean up and check the cluster after all nodes' steps.
 

@@ -40,10 +40,10 @@ from metalk8s_expand.platform.kubernetes.objects import (
 from metalk8s_expand.platform.messages import (
     Command,
     Hint,
-    Problem,
+    Notice,
     Text,
     label_with_node,
-    to_problem,
+    to_notice,
 )
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.context import RunContext
@@ -101,12 +101,12 @@ def _wait_for_restart(
 ) -> Task[None]:
     pod = f"{CONTROLLER_MANAGER}-{master}"
 
-    def find_problems() -> list[Problem]:
+    def find_problems() -> list[Notice]:
         pod_obj = _read_pod(kube, master)
         if _count_restarts_if_ready(pod_obj) not in (None, restart_count):
             return []
         problems = health.find_pod_problems(f"Pod {pod}", pod_obj)
-        return problems or [to_problem(f"the kubelet has not reported a restart of Pod {pod}")]
+        return problems or [to_notice(f"the kubelet has not reported a restart of Pod {pod}")]
 
     hint = Hint(
         "find the cause on the bootstrap node: ",
@@ -135,7 +135,7 @@ def _count_restarts_if_ready(pod: PodObject) -> int | None:
     return int(containers[0].get("restartCount", 0))
 
 
-def find_rejections(kube: Kube, name: str, now: float) -> list[Problem]:
+def find_rejections(kube: Kube, name: str, now: float) -> list[Notice]:
     """Quote the reason for each missing Pod that its DaemonSet has recently failed to create."""
     all_daemon_sets = kube.daemon_sets(SYSTEM_NAMESPACE)
     if not all_daemon_sets or (node_obj := kube.node(name)) is None:
@@ -143,7 +143,7 @@ def find_rejections(kube: Kube, name: str, now: float) -> list[Problem]:
     missing = daemon_sets.find_missing(node_obj, all_daemon_sets, kube.list_system_pods(name))
     reasons = read_reasons(kube, now) if missing else {}
     return [
-        Problem(
+        Notice(
             "daemon-set-pod-rejected",
             f"DaemonSet {SYSTEM_NAMESPACE}/{daemon_set} has no Pod on {name}: {reason}",
             name,
@@ -223,7 +223,7 @@ class DeferredWorkRunner:
 
     run: RunContext
     # The notes of the run's report, which this class appends to.
-    notes: list[Problem]
+    notes: list[Notice]
     phases: PhaseLog
     has_moved_dns: bool = False
     # The controller managers are restarted at most once per run, for all nodes together.
@@ -328,10 +328,10 @@ class DeferredWorkRunner:
         )
         run = self.run
         notice = WaitNotice(run.progress, run.clock, name, StepName.VERIFY)
-        rejections: list[Problem] = []
+        rejections: list[Notice] = []
         events_due_at = run.clock.monotonic() + EVENT_POLL_INTERVAL_S
 
-        def find_problems() -> list[Problem]:
+        def find_problems() -> list[Notice]:
             nonlocal rejections, events_due_at
             problems = self._find_problems(name)
             if problems and run.clock.monotonic() >= events_due_at:
@@ -350,7 +350,7 @@ class DeferredWorkRunner:
         clock = self.run.clock
         deadline = clock.monotonic() + timeout
 
-        def read_rejections() -> list[Problem]:
+        def read_rejections() -> list[Notice]:
             return find_rejections(self.run.cluster.kube, name, clock.now())
 
         wait = Wait("the API to list the node's DaemonSet Pods", API_OUTAGE_TIMEOUT_S)
@@ -364,7 +364,7 @@ class DeferredWorkRunner:
                 )
             yield EVENT_POLL_INTERVAL_S
 
-    def _find_problems(self, name: str) -> list[Problem]:
+    def _find_problems(self, name: str) -> list[Notice]:
         """Return a message for each kube-system DaemonSet whose Pod is missing on this node."""
         kube = self.run.cluster.kube
         all_daemon_sets = kube.daemon_sets(SYSTEM_NAMESPACE)
@@ -373,7 +373,7 @@ class DeferredWorkRunner:
             return []
         missing = daemon_sets.find_missing(node_obj, all_daemon_sets, kube.list_system_pods(name))
         return [
-            to_problem(f"DaemonSet {SYSTEM_NAMESPACE}/{daemon_set} has no Pod on {name}")
+            to_notice(f"DaemonSet {SYSTEM_NAMESPACE}/{daemon_set} has no Pod on {name}")
             for daemon_set in missing
         ]
 
@@ -404,6 +404,6 @@ class DeferredWorkRunner:
             self._note_once(f"restarted the controller managers: {name} had no DaemonSet Pods")
 
     def _note_once(self, text: Text) -> None:
-        note = to_problem(text)
+        note = to_notice(text)
         if note not in self.notes:
             self.notes.append(note)

@@ -39,11 +39,11 @@ from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE
 from metalk8s_expand.platform.messages import (
     Command,
     Hint,
-    Problem,
+    Notice,
     Text,
     join_hints,
     label_with_node,
-    to_problem,
+    to_notice,
 )
 from metalk8s_expand.platform.salt import minions, orchestration_result
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
@@ -142,7 +142,7 @@ class JobActivity:
             problems = self._find_join_problems() if is_joining else []
         except ExpandError as error:
             # Only the job decides whether the step fails.
-            problems = [to_problem(error.summary)]
+            problems = [to_notice(error.summary)]
         if problems:
             return describe_problems(problems)
         return _describe_state(self._state, name, self._traits)
@@ -154,12 +154,12 @@ class JobActivity:
         member = Learner(self._run, self._node.name, peer_url).find_member()
         return member is not None and member.learner
 
-    def _find_join_problems(self) -> list[Problem]:
+    def _find_join_problems(self) -> list[Notice]:
         """Return what the node still lacks, using only requests about this one node."""
         cluster = self._run.cluster
         node_obj = cluster.kube.node(self._node.name)
         if node_obj is None or not health.is_deployed(node_obj):
-            return [to_problem("the kubelet has not registered with the API server yet")]
+            return [to_notice("the kubelet has not registered with the API server yet")]
         problems = health.find_ready_problems(node_obj)
         return problems or verification.find_node_problems(cluster, self._node)
 
@@ -181,7 +181,7 @@ def wait_for_services(run: RunContext, node: NodeSpec, step: str, traits: Traits
     """Wait for the endpoints that the node's states need. Return whether any were missing."""
     was_unready = False
 
-    def find_problems() -> list[Problem]:
+    def find_problems() -> list[Notice]:
         nonlocal was_unready
         if was_unready:
             run.ensure_step_can_start(step)
@@ -210,7 +210,7 @@ def wait_for_services(run: RunContext, node: NodeSpec, step: str, traits: Traits
     return was_unready
 
 
-def _find_unready_services(kube: Kube, traits: Traits) -> list[Problem]:
+def _find_unready_services(kube: Kube, traits: Traits) -> list[Notice]:
     problems = []
     for service in traits.required_services:
         try:
@@ -226,7 +226,7 @@ def _find_unready_services(kube: Kube, traits: Traits) -> list[Problem]:
                     f"kubectl describe pods --namespace={SYSTEM_NAMESPACE} --selector=app={service}"
                 ),
             )
-            problems.append(Problem(NOT_READY_CODE, message))
+            problems.append(Notice(NOT_READY_CODE, message))
     return problems
 
 
@@ -271,12 +271,12 @@ def wait_for_minions(
     """Wait until each of these minions that has a key confirms that it runs no state job."""
     watch = orphaned_jobs.JobWatch(run)
 
-    def find_problems() -> list[Problem]:
+    def find_problems() -> list[Notice]:
         run.ensure_step_can_start(step)
         jobs = [job for each in watch.query(names).values() for job in each.values()]
         reasons = [f"{job} is still running" for job in jobs]
         reasons += [f"the minion {name} does not respond" for name in sorted(watch.unresponsive)]
-        return list(map(to_problem, reasons))
+        return list(map(to_notice, reasons))
 
     wait = Wait(
         "the minions to finish their jobs",
@@ -383,7 +383,7 @@ def _run_on_same_boot(
             )
         key_error = _find_rejected_key(expansion, node)
         if key_error:
-            problems = [to_problem(key_error.message), *problems]
+            problems = [to_notice(key_error.message), *problems]
             hint = key_error.hint or hint
         rejections = _find_rejected_pods(expansion, node, result)
         raise DeployError(
@@ -404,7 +404,7 @@ def _find_rejected_key(expansion: Expansion, node: NodeSpec) -> UnreachableError
         return unverified_hosts.find_rejected_key(expansion.run.cluster, expansion.settings, node)
 
 
-def _find_rejected_pods(expansion: Expansion, node: NodeSpec, result: object) -> list[Problem]:
+def _find_rejected_pods(expansion: Expansion, node: NodeSpec, result: object) -> list[Notice]:
     """If the job has waited in vain for a running node, return its Pods that the API rejects."""
     run = expansion.run
     waiting_state = expansion.plans[node.name].traits.verify_state.format(node=node.name)
@@ -616,7 +616,7 @@ def _wait_for_conflicting_job(
                 " changed there, and nothing is broken",
                 code="minion-busy",
                 node=node.name,
-                problems=[to_problem(description)],
+                problems=[to_notice(description)],
                 hint=Hint(
                     "wait for the job to finish, or kill it: ",
                     Command(f"salt {minion} saltutil.kill_job {job}"),
@@ -679,7 +679,7 @@ def _record_tolerated_failures(
 
 
 def _raise_if_terminating(
-    expansion: Expansion, node: NodeSpec, step: str, problems: Sequence[Problem]
+    expansion: Expansion, node: NodeSpec, step: str, problems: Sequence[Notice]
 ) -> None:
     """Raise ConflictError if the Node of a failed job is terminating, since no retry can work."""
     try:

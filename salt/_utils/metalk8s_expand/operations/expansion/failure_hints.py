@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from metalk8s_expand.platform import dnf_messages
 from metalk8s_expand.platform.failure_rules import FailureRule, diagnose
-from metalk8s_expand.platform.messages import Command, Hint, Problem
+from metalk8s_expand.platform.messages import Command, Hint, Notice
 from metalk8s_expand.platform.salt import blackout, orchestration_result
 from metalk8s_expand.platform.salt.orchestration_result import Failure
 
@@ -56,7 +56,7 @@ def list_rules(deployment_rules: Sequence[FailureRule]) -> list[FailureRule]:
 
 def explain_failure(
     job_return: object, node: str, job: str, rules: Sequence[FailureRule]
-) -> tuple[list[Problem], Hint]:
+) -> tuple[list[Notice], Hint]:
     """Return what failed in the orchestration that deploys ``node``, and what to do about it."""
     problems = orchestration_result.find_problems(job_return)
     failure = orchestration_result.find_first_failure(job_return)

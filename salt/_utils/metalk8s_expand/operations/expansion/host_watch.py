@@ -18,7 +18,7 @@ from metalk8s_expand.cluster.hosts import duplicates, minion_key, roster, uptime
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.clock import NEXT_TURN, Task
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
-from metalk8s_expand.platform.messages import Hint, build_command, to_problem
+from metalk8s_expand.platform.messages import Hint, build_command, to_notice
 from metalk8s_expand.platform.salt import minions as salt_minions
 from metalk8s_expand.platform.salt.minions import RepeatedJob
 from metalk8s_expand.platform.ssh import process
@@ -227,7 +227,7 @@ class HostWatch:
             "its host is down: it responds to neither Salt nor SSH",
             code=HOST_DOWN_CODE,
             node=name,
-            problems=[to_problem(self._failures[name][-1].message)],
+            problems=[to_notice(self._failures[name][-1].message)],
             hint=Hint(
                 "start the host or repair its network, and run the same command again; if it is"
                 " permanently off: ",

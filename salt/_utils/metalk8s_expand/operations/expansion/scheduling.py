@@ -33,7 +33,7 @@ from metalk8s_expand.platform.errors import (
     ExpandError,
     StoppedError,
 )
-from metalk8s_expand.platform.messages import Hint, to_problem
+from metalk8s_expand.platform.messages import Hint, to_notice
 from metalk8s_expand.platform.salt.orchestration_result import truncate_failures
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.context import describe_failure
@@ -529,7 +529,7 @@ def _confirm_pod_network(expansion: Expansion) -> ExpandError | None:
         nonlocal has_announced_wait
         network = pod_network.observe(run.cluster.kube.nodes())
         if network is None:
-            return Pending([to_problem("no Ready node reports on the Pod network any longer")])
+            return Pending([to_notice("no Ready node reports on the Pod network any longer")])
         if not network.problems:
             return None
         problems = truncate_failures(list(network.problems.values()))

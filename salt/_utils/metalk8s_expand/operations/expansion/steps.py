@@ -51,7 +51,7 @@ from metalk8s_expand.operations.registration.orphaned_pods import wait_for_orpha
 from metalk8s_expand.platform.clock import Task, Wait, poll_problems, retry
 from metalk8s_expand.platform.errors import QuorumError
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject
-from metalk8s_expand.platform.messages import Hint, Problem, Text
+from metalk8s_expand.platform.messages import Hint, Notice, Text
 from metalk8s_expand.platform.salt.no_op_states import OVERRIDES_KEY
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, PREPARATION
 from metalk8s_expand.runs.drain import Drain
@@ -101,7 +101,7 @@ def wait_for_control_plane(expansion: Expansion, node: NodeSpec) -> Task[None]:
     cluster = run.cluster
     node_plan = expansion.plans[node.name]
 
-    def find_problems() -> list[Problem]:
+    def find_problems() -> list[Notice]:
         snapshot = read_snapshot(cluster)
         problems = cluster_checks.find_health_problems(
             cluster, snapshot, expansion.settings, [node]

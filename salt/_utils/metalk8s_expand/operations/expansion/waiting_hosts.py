@@ -24,7 +24,7 @@ from metalk8s_expand.operations.preflight.findings import (
 from metalk8s_expand.operations.preflight.hosts import add_minion_checks
 from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.messages import Command, Hint, Problem, label_with_node
+from metalk8s_expand.platform.messages import Command, Hint, Notice, label_with_node
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.salt.minions import PING, RepeatedJob
 from metalk8s_expand.platform.ssh import process
@@ -200,7 +200,7 @@ class Resumption:
         )
 
 
-def suspend(run: RunContext, settings: Settings) -> list[Problem]:
+def suspend(run: RunContext, settings: Settings) -> list[Notice]:
     """Let the hosts wait that the run has trusted, but has not begun to deploy. Return warnings.
 
     This comes at the end of a run, because Salt then has every minion authenticate again.
@@ -248,7 +248,7 @@ def _is_known_key(run: RunContext, name: str, public_key: str) -> bool:
     return known is not None and compute_fingerprint(known[1]) == compute_fingerprint(public_key)
 
 
-def _describe_running_minion(name: str, cause: str) -> Problem:
+def _describe_running_minion(name: str, cause: str) -> Notice:
     message = Hint(
         f"the master no longer trusts its minion, but could not stop it: {cause}; leave its key"
         " pending, and run as root on the prepared host: ",

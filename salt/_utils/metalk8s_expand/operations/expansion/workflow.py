@@ -45,12 +45,12 @@ from metalk8s_expand.platform.errors import ConflictError, LockedError, raise_if
 from metalk8s_expand.platform.messages import (
     Command,
     Hint,
-    Problem,
+    Notice,
     build_command,
     label_with_node,
     serialize_details,
     serialize_texts,
-    to_problem,
+    to_notice,
 )
 from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.runs import approvals, orphaned_jobs
@@ -209,7 +209,7 @@ def _build_result(planned: PlannedExpansion) -> OperationResult:
     )
 
 
-def record_plan_notes(expansion: Expansion, plan: Plan, warnings: Sequence[Problem]) -> None:
+def record_plan_notes(expansion: Expansion, plan: Plan, warnings: Sequence[Notice]) -> None:
     """Add the plan's warnings and unchanged nodes to the report, and print the urgent warnings.
 
     The report gets one note for each node that needs no change, and one for each item of
@@ -254,7 +254,7 @@ def exclude_busy_nodes(expansion: Expansion, plan: Plan) -> Plan:
             "a job of an interrupted run is still running on this node, so the node was skipped",
             code="node-busy",
             node=name,
-            problems=[to_problem(run.busy[name])],
+            problems=[to_notice(run.busy[name])],
             hint=_build_busy_node_hint(node_plan.node),
             log=MINION_LOG,
         )
@@ -310,10 +310,10 @@ def check_hosts(expansion: Expansion, plan: Plan) -> PreflightResult:
     return hosts
 
 
-def list_host_warnings(hosts: PreflightResult) -> list[Problem]:
+def list_host_warnings(hosts: PreflightResult) -> list[Notice]:
     """Return the preflight warnings, followed by one line for each inconclusive check."""
-    warnings: list[Problem] = [
-        finding.as_problem for finding in hosts.findings if finding.severity == Severity.WARNING
+    warnings: list[Notice] = [
+        finding.as_notice for finding in hosts.findings if finding.severity == Severity.WARNING
     ]
     return warnings + format_unknown_checks(hosts.findings)
 

@@ -21,7 +21,7 @@ from metalk8s_expand.platform.clock import Clock, Task, collect_problems
 from metalk8s_expand.platform.console.formatting import format_first_names, format_names
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.messages import Command, Hint, Problem, to_problem
+from metalk8s_expand.platform.messages import Command, Hint, Notice, to_notice
 
 log = logging.getLogger(__name__)
 
@@ -237,9 +237,9 @@ class BgpStartup:
         self._deadline = math.inf
         self._started_at = self._last_response = clock.monotonic()
         self._next_poll = -math.inf
-        self._reasons: Sequence[Problem] = ()
+        self._reasons: Sequence[Notice] = ()
 
-    def explain_wait(self, refresh: bool = False) -> Sequence[Problem]:
+    def explain_wait(self, refresh: bool = False) -> Sequence[Notice]:
         """Return what Calico is waiting for, or nothing if it is not waiting.
 
         Without ``refresh``, the result can be a few seconds old.
@@ -254,7 +254,7 @@ class BgpStartup:
         is_outage_too_long = clock.monotonic() - self._last_response > BGP_STARTUP_WAIT_S
         return () if is_outage_too_long else self._reasons
 
-    def _find_reasons(self) -> list[Problem]:
+    def _find_reasons(self) -> list[Notice]:
         now = self._clock.monotonic()
         if not self._routes.need_bgp:
             peers = []
@@ -270,7 +270,7 @@ class BgpStartup:
             f"Calico sets up no routes until {format_first_names(peers)} can be reached, or"
             f" {BGP_STARTUP_WAIT_S:.0f} s have passed"
         )
-        return [to_problem(message)]
+        return [to_notice(message)]
 
     def _find_awaited_peers(self) -> list[str]:
         name, routes = self._name, self._routes
@@ -292,9 +292,9 @@ class BgpStartup:
         return bool(health.find_agent_problems(verification.list_agents(self._kube, [name])))
 
 
-def describe_missing(name: str, peers: Sequence[str]) -> Problem:
+def describe_missing(name: str, peers: Sequence[str]) -> Notice:
     message = f"{name} has no route to the Pods of {format_names(peers)}"
-    return Problem(MISSING_CODE, message, name)
+    return Notice(MISSING_CODE, message, name)
 
 
 def _compare(

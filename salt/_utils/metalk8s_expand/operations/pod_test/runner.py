@@ -55,7 +55,7 @@ from metalk8s_expand.platform.kubernetes.objects import (
     get_name,
     get_taints,
 )
-from metalk8s_expand.platform.messages import Command, Hint, Problem, Text, join_hints, to_problem
+from metalk8s_expand.platform.messages import Command, Hint, Notice, Text, join_hints, to_notice
 from metalk8s_expand.platform.parsing.addresses import join_host_port
 from metalk8s_expand.platform.salt.pillar import read_master_pillar
 from metalk8s_expand.runs.output.progress import Progress, describe_problems
@@ -151,7 +151,7 @@ class PodTest:
         # The nodes that have passed every check except DNS, which failed without them too.
         self.blocked_by_dns: set[str] = set()
         # What each node's latest test could not show, through no fault of that node.
-        self._gaps: dict[str, list[Problem]] = {}
+        self._gaps: dict[str, list[Notice]] = {}
         self._wait_reasons: dict[str, str] = {}
         # An expansion records here each node's latest result, which is None if it has passed, and
         # the nodes that have failed in an earlier run.
@@ -240,7 +240,7 @@ class PodTest:
         return self._wait_reasons.get(name, "waiting for the test Pods")
 
     def _set_wait_reason(self, name: str, reason: str) -> None:
-        self._wait_reasons[name] = describe_problems([to_problem(reason)])
+        self._wait_reasons[name] = describe_problems([to_notice(reason)])
 
     def describe_pass(self, name: str) -> str:
         return "Pod test passed in part" if self._gaps[name] else "Pod test passed"
@@ -255,9 +255,9 @@ class PodTest:
         for outcome, names in names_by_outcome.items():
             progress("", "probe", f"{outcome} on {format_first_names(names)}")
 
-    def list_gaps(self) -> list[Problem]:
+    def list_gaps(self) -> list[Notice]:
         """Return what the tests could not show, with one entry for all nodes that share a cause."""
-        names_by_gap: dict[Problem, list[str]] = {}
+        names_by_gap: dict[Notice, list[str]] = {}
         for name, gaps in self._gaps.items():
             for gap in gaps:
                 names_by_gap.setdefault(gap, []).append(name)
@@ -306,7 +306,7 @@ class PodTest:
     def _record_route_gaps(self, name: str, status: RouteStatus) -> None:
         if status.unchecked_reason:
             message = f"routes are unchecked, because {status.unchecked_reason}"
-            self._gaps[name].append(Problem("pod-routes-unchecked", message))
+            self._gaps[name].append(Notice("pod-routes-unchecked", message))
         if status.isolated and status.reaches_any_peer:
             self._record_unreachable_peers(name, status.isolated)
 
@@ -315,7 +315,7 @@ class PodTest:
         message = (
             f"it cannot reach {format_first_names(peers)}, which other nodes fail to reach too"
         )
-        gap = Problem(UNREACHABLE_PEER_CODE, message, peers[0] if len(peers) == 1 else None)
+        gap = Notice(UNREACHABLE_PEER_CODE, message, peers[0] if len(peers) == 1 else None)
         if gap not in self._gaps[name]:
             self._gaps[name].append(gap)
 
@@ -460,7 +460,7 @@ class PodTest:
         if pair.stage == control.stage == Stage.TRAFFIC:
             self._record_unreachable_peers(pair.node, [pair.peer])
         elif pair.stage < best.stage:
-            self._gaps[pair.node].append(Problem("pod-pair-untested", _describe(pair)))
+            self._gaps[pair.node].append(Notice("pod-pair-untested", _describe(pair)))
         return None
 
     def _suggest_tunnel(self, pair: PodPair) -> str:
@@ -571,12 +571,12 @@ def _suggest_policy() -> str:
     )
 
 
-def _build_failure(name: str, problems: Sequence[Text | Problem], hint: Hint) -> DeployError:
+def _build_failure(name: str, problems: Sequence[Text | Notice], hint: Hint) -> DeployError:
     return DeployError(
         "the node failed the Pod test",
         code="probe-failed",
         node=name,
-        problems=[to_problem(problem) for problem in problems],
+        problems=[to_notice(problem) for problem in problems],
         hint=hint,
         log=Hint(Command("journalctl --unit kubelet --unit containerd"), " on the node"),
     )
@@ -604,7 +604,7 @@ def _build_inconclusive(
         "the Pod test was inconclusive",
         code="probe-inconclusive",
         node=name,
-        problems=[to_problem(reason) for reason in reasons],
+        problems=[to_notice(reason) for reason in reasons],
         hint=hint,
         retry=retry,
     )

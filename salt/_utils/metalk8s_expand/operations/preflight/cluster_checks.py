@@ -31,7 +31,7 @@ from metalk8s_expand.platform.errors import (
 )
 from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE, get_labels, get_name
 from metalk8s_expand.platform.kubernetes.readiness import find_api_problems
-from metalk8s_expand.platform.messages import Hint, Problem, Text, build_command, to_problem
+from metalk8s_expand.platform.messages import Hint, Notice, Text, build_command, to_notice
 from metalk8s_expand.platform.salt.file_server import FileServer
 from metalk8s_expand.platform.salt.master import get_master_node
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, format_saltenv
@@ -82,17 +82,17 @@ def find_health_problems(
     snapshot: ClusterSnapshot,
     settings: Settings,
     nodes: Sequence[NodeSpec],
-) -> list[Problem]:
+) -> list[Notice]:
     problems = find_api_problems(cluster.kube)
     if snapshot.etcd_error:
-        return [*problems, snapshot.etcd_error.as_problem]
+        return [*problems, snapshot.etcd_error.as_notice]
     if snapshot.members is None:
-        return [*problems, to_problem("no Node has the etcd role")]
+        return [*problems, to_notice("no Node has the etcd role")]
     try:
         has_learner = any(member.learner for member in snapshot.members)
         record = read_journal(cluster.kube) if has_learner else None
     except ExpandError as error:
-        return [*problems, error.as_problem]
+        return [*problems, error.as_notice]
     # Unfinished additions do not count as unhealthy. This run promotes or removes the learners of
     # an interrupted one, and deploys the node of a selected member that has never started.
     learner_urls = set(find_leftovers(settings, record, snapshot.members).values())
@@ -149,7 +149,7 @@ def _suggest_repairs(cluster: ClusterContext, settings: Settings) -> Iterator[Hi
 
 def find_version_problems(
     cluster: ClusterContext, snapshot: ClusterSnapshot, nodes: Sequence[NodeSpec]
-) -> list[Problem]:
+) -> list[Notice]:
     """Return a problem if the control plane has several versions, as in an unfinished upgrade."""
     version = cluster.version(snapshot.control_plane)
     if version is None:
@@ -172,7 +172,7 @@ def find_version_problems(
     if not others:
         return []
     message = f"the control plane has several versions, {expected} and {others}; "
-    return [to_problem(Hint(message, versions.build_resume_hint(target, found.values())))]
+    return [to_notice(Hint(message, versions.build_resume_hint(target, found.values())))]
 
 
 def find_version_blockers(
@@ -180,11 +180,11 @@ def find_version_blockers(
     snapshot: ClusterSnapshot,
     settings: Settings,
     nodes: Sequence[NodeSpec],
-) -> dict[str, Problem]:
+) -> dict[str, Notice]:
     """Return a problem for each node whose declared version is not the cluster's."""
     version = cluster.version(snapshot.control_plane) if nodes else None
     return {
-        node.name: to_problem(
+        node.name: to_notice(
             f"{node.name} is declared with the version {node.version}, but the cluster's version"
             f" is {version}: {versions.UNPIN_HINT}"
         )
@@ -195,7 +195,7 @@ def find_version_blockers(
     }
 
 
-def find_saltenv_blockers(files: FileServer, nodes: Sequence[NodeSpec]) -> dict[str, Problem]:
+def find_saltenv_blockers(files: FileServer, nodes: Sequence[NodeSpec]) -> dict[str, Notice]:
     """Otherwise a missing orchestration would only show after the Node has been created."""
     blockers = {}
     for version in dict.fromkeys(node.version for node in nodes):
@@ -207,7 +207,7 @@ def find_saltenv_blockers(files: FileServer, nodes: Sequence[NodeSpec]) -> dict[
                 f" {ORCHESTRATION} on this master: correct the version in the declaration, or serve"
                 " its tree under file_roots"
             )
-            blockers.update(dict.fromkeys(names, to_problem(message)))
+            blockers.update(dict.fromkeys(names, to_notice(message)))
     return blockers
 
 

@@ -25,7 +25,7 @@ from metalk8s_expand.operations.preflight.checks.context import (
 from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.console.formatting import format_names
 from metalk8s_expand.platform.errors import ErrorData, ExpandError, PreflightError, UnreachableError
-from metalk8s_expand.platform.messages import Hint, Problem, Text, build_command, serialize_commands
+from metalk8s_expand.platform.messages import Hint, Notice, Text, build_command, serialize_commands
 from metalk8s_expand.platform.sanitize import sanitize
 
 CHECKS: Mapping[str, Check] = {name.value: REGISTERED[name] for name in CheckName}
@@ -61,16 +61,16 @@ class Finding:
         return cls(node, check, failure.found, failure.wanted, failure.hint, failure.severity, code)
 
     def __str__(self) -> str:
-        return str(self.as_problem)
+        return str(self.as_notice)
 
     @property
     def summary(self) -> str:
         return f"{self.check}: {self.found} (expected: {self.wanted})"
 
     @property
-    def as_problem(self) -> Problem:
+    def as_notice(self) -> Notice:
         message = Hint(self.summary, "; ", self.hint)
-        return Problem(self.code, message, self.node, f"node {self.node}: ")
+        return Notice(self.code, message, self.node, f"node {self.node}: ")
 
     def as_dict(self) -> dict[str, Any]:
         return {
@@ -217,8 +217,8 @@ class PreflightResult:
         """Return one error with the problems of all hosts, or None if they pass."""
         if not self.failed:
             return None
-        problems = [error.as_problem for error in self.unreachable.values()]
-        problems += [finding.as_problem for finding in select_errors(self.findings)]
+        problems = [error.as_notice for error in self.unreachable.values()]
+        problems += [finding.as_notice for finding in select_errors(self.findings)]
         hint = "follow the advice for each host"
         # Skipping only helps if another host is left, so the commands for one node lack it.
         if "passed" in self.outcomes.values():

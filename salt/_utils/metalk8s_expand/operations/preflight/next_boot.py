@@ -30,7 +30,7 @@ from metalk8s_expand.operations.preflight.findings import Finding, run_check
 from metalk8s_expand.operations.preflight.hosts import read_source_overrides
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels, get_name
-from metalk8s_expand.platform.messages import Problem
+from metalk8s_expand.platform.messages import Notice
 from metalk8s_expand.platform.remote import host_facts
 from metalk8s_expand.platform.salt.orchestration_result import summarize_return
 from metalk8s_expand.platform.ssh.client import build_python_launcher, build_source, parse_response
@@ -53,13 +53,13 @@ class NextBootCheck:
         profiles = {key: replace(each, disables_swap=False) for key, each in facts.profiles.items()}
         self._facts = replace(facts, profiles=profiles, preparations={})
 
-    def run(self, name: str) -> tuple[list[Problem], list[Problem]]:
+    def run(self, name: str) -> tuple[list[Notice], list[Notice]]:
         """Return the failures and the unknowns. A warning about the next boot is a failure here."""
         node = self._nodes[name]
         findings = list(self._check(CheckContext(node, self._gather(node), {}, 0.0, self._facts)))
         return (
-            [each.as_problem for each in findings if each.severity != Severity.UNKNOWN],
-            [each.as_problem for each in findings if each.severity == Severity.UNKNOWN],
+            [each.as_notice for each in findings if each.severity != Severity.UNKNOWN],
+            [each.as_notice for each in findings if each.severity == Severity.UNKNOWN],
         )
 
     def _check(self, host: CheckContext) -> Iterator[Finding]:

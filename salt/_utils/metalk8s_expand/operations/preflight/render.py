@@ -22,7 +22,7 @@ from metalk8s_expand.platform.console.text import (
     build_text_block,
 )
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.messages import Hint, Problem, to_problem
+from metalk8s_expand.platform.messages import Hint, Notice, to_notice
 
 # What the summary counts them as, and their style. Long output loses the last ones.
 SEVERITIES: Mapping[Severity, tuple[str, Style]] = {
@@ -52,7 +52,7 @@ def render_preflight(result: PreflightResult) -> list[Block]:
 
 
 def _render_findings(findings: Iterable[Finding], severity: Segment) -> list[Entry]:
-    groups = group_by_cause(findings, lambda each: (each.node, each.as_problem.message.text))
+    groups = group_by_cause(findings, lambda each: (each.node, each.as_notice.message.text))
     return [
         (
             build_paragraph(severity, Segment(label, "title"), f" {first.summary}"),
@@ -62,7 +62,7 @@ def _render_findings(findings: Iterable[Finding], severity: Segment) -> list[Ent
     ]
 
 
-def format_unknown_checks(findings: Iterable[Finding]) -> list[Problem]:
+def format_unknown_checks(findings: Iterable[Finding]) -> list[Notice]:
     """Return one note for each inconclusive check, so that a report does not grow with them."""
     groups: dict[str, list[Finding]] = {}
     for finding in findings:
@@ -72,12 +72,12 @@ def format_unknown_checks(findings: Iterable[Finding]) -> list[Problem]:
     for check, group in groups.items():
         names = format_names([finding.node for finding in group])
         message = f"{check} is unknown on {names}: {group[0].found}; "
-        notes.append(to_problem(Hint(message, group[0].hint)))
+        notes.append(to_notice(Hint(message, group[0].hint)))
     return notes
 
 
 def render_ssh(
-    reached: int, unreachable: Mapping[str, ExpandError], warnings: Sequence[Problem]
+    reached: int, unreachable: Mapping[str, ExpandError], warnings: Sequence[Notice]
 ) -> list[Block]:
     title = Segment(f"SSH to {format_count(reached + len(unreachable), 'host')}: ", "title")
     verdict = Segment(f"{reached} ok, {len(unreachable)} failed", "bad" if unreachable else "good")

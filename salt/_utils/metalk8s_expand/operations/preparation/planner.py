@@ -28,7 +28,7 @@ from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.console.messages import group_rows, render_warnings
 from metalk8s_expand.platform.console.text import Block, Segment, build_text_block
-from metalk8s_expand.platform.messages import Command, Hint, Problem, build_command
+from metalk8s_expand.platform.messages import Command, Hint, Notice, build_command
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.plans import Refuse
@@ -145,28 +145,28 @@ def _limit_to_preparation(settings: Settings, node_plan: NodePlan) -> NodePlan:
     return replace(reduced, steps=tuple(step for step in node_plan.steps if step.name in STEPS))
 
 
-def _explain_blocker(settings: Settings, node_plan: NodePlan) -> Problem:
+def _explain_blocker(settings: Settings, node_plan: NodePlan) -> Notice:
     node = node_plan.node
     if node_plan.adjustments.preparation is not None:
         return _describe_used_host(node.name, "a Node or a minion")
     if error := node_plan.adjustments.inspection_error:
         message = Hint(f"cannot be prepared now: {error}; try again")
-        return Problem("inspection-failed", message, node.name, f"{node.name} ")
+        return Notice("inspection-failed", message, node.name, f"{node.name} ")
     cause = f"the states of {format_saltenv(node.version)} are not recognized"
     if not settings.adjust_deployment:
         cause = f"{PILLAR}:adjust_deployment is false"
     message = Hint(f"cannot be prepared, because {cause}; to add it: ", node.command())
-    return Problem("preparation-unsupported", message, node.name, f"{node.name} ")
+    return Notice("preparation-unsupported", message, node.name, f"{node.name} ")
 
 
-def _describe_used_host(name: str, evidence: str) -> Problem:
+def _describe_used_host(name: str, evidence: str) -> Notice:
     message = Hint(
         f"cannot be prepared, because it already has {evidence}; to add it: ",
         build_command("expand", name),
         "; to start over: ",
         build_command("remove_node", name),
     )
-    return Problem("host-not-new", message, name, f"{name} ")
+    return Notice("host-not-new", message, name, f"{name} ")
 
 
 def render_plan(preview: ExpansionPreview, apply_command: Command | None) -> list[Block]:

@@ -10,7 +10,7 @@ from metalk8s_expand.operations.queue.store import read_requests
 from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.messages import Hint, Problem, build_command, to_problem
+from metalk8s_expand.platform.messages import Hint, Notice, build_command, to_notice
 from metalk8s_expand.platform.salt.file_server import FileServer
 
 # The documented schedule runs the worker every minute.
@@ -19,11 +19,11 @@ MAX_PICKUP_DELAY_S = 600.0
 _REACTOR_FILE = re.compile(r"salt://([^\s']+/metalk8s_expand_add\.sls)(?:\?saltenv=([^'&]+))?")
 
 
-def find_queue_problems(opts: Mapping[str, Any], kube: Kube, now: float) -> list[Problem]:
+def find_queue_problems(opts: Mapping[str, Any], kube: Kube, now: float) -> list[Notice]:
     return [*_find_missing_reactor_files(opts), *_find_waiting_requests(kube, now)]
 
 
-def predict_early_joins(opts: Mapping[str, Any], kube: Kube, names: Sequence[str]) -> list[Problem]:
+def predict_early_joins(opts: Mapping[str, Any], kube: Kube, names: Sequence[str]) -> list[Notice]:
     """Warn if a request could add these hosts before their maintenance window."""
     messages = []
     if names and _list_reactor_files(opts):
@@ -33,27 +33,27 @@ def predict_early_joins(opts: Mapping[str, Any], kube: Kube, names: Sequence[str
         )
     if names and (queued := sorted(read_requests(kube).keys() & set(names))):
         messages.append(f"queued requests add {format_first_names(queued)} when work runs next")
-    return [Problem("may-join-early", message) for message in messages]
+    return [Notice("may-join-early", message) for message in messages]
 
 
 def _list_reactor_files(opts: Mapping[str, Any]) -> list[tuple[str, str]]:
     return sorted(set(_REACTOR_FILE.findall(str(opts.get("reactor")))))
 
 
-def _find_missing_reactor_files(opts: Mapping[str, Any]) -> Iterator[Problem]:
+def _find_missing_reactor_files(opts: Mapping[str, Any]) -> Iterator[Notice]:
     for path, named_saltenv in _list_reactor_files(opts):
         saltenv = named_saltenv or "base"
         try:
             if not FileServer(opts).has_file(path, saltenv):
-                yield to_problem(
+                yield to_notice(
                     f"events that request a node are lost: salt://{path} is not in the saltenv"
                     f" {saltenv}; in the option reactor, append ?saltenv= and one that has it"
                 )
         except UnreachableError as error:
-            yield to_problem(error.message)
+            yield to_notice(error.message)
 
 
-def _find_waiting_requests(kube: Kube, now: float) -> Iterator[Problem]:
+def _find_waiting_requests(kube: Kube, now: float) -> Iterator[Notice]:
     names = [
         name
         for name, request in read_requests(kube).items()
@@ -61,4 +61,4 @@ def _find_waiting_requests(kube: Kube, now: float) -> Iterator[Problem]:
     ]
     if names:
         message = f"no schedule processes the requests for {format_first_names(names)}; do it now: "
-        yield to_problem(Hint(message, build_command("work")))
+        yield to_notice(Hint(message, build_command("work")))

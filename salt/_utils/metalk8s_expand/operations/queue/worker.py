@@ -31,7 +31,7 @@ from metalk8s_expand.platform.kubernetes.client import Kube, LeaseClient
 from metalk8s_expand.platform.kubernetes.objects import get_name
 from metalk8s_expand.platform.messages import (
     Hint,
-    Problem,
+    Notice,
     build_command,
     label_with_node,
     serialize_details,
@@ -71,7 +71,7 @@ class WorkerResult:
     # None if no expansion was run.
     report: StoredReport | None
     # Why requests were dropped without an attempt: their nodes are deployed, or were removed.
-    skipped: Mapping[str, Problem]
+    skipped: Mapping[str, Notice]
     # The requests that remain.
     queue: Requests
     # The error message if another run holds the lock.
@@ -105,7 +105,7 @@ class QueueWorker:
     clock: Clock
     # The nodes for which this pass has recorded the start of an attempt.
     _attempted: list[str] = field(default_factory=list, init=False)
-    _skipped: dict[str, Problem] = field(default_factory=dict, init=False)
+    _skipped: dict[str, Notice] = field(default_factory=dict, init=False)
 
     def process(self) -> WorkerResult:
         """Add all queued nodes that are new or ready to be retried, in a single expansion.
@@ -191,7 +191,7 @@ class QueueWorker:
         except ExpandError as error:
             # The report must not be lost. The next pass will find the completed requests.
             note = f"could not update the queue, so it is shown as before the run: {error.message}"
-            add_note(report, Problem("queue-not-updated", note))
+            add_note(report, Notice("queue-not-updated", note))
             return WorkerResult(report, self._skipped, requests_before)
 
     def _choose_lock_timeout(self) -> float:
@@ -289,7 +289,7 @@ def render_requests(result: WorkerResult) -> list[Block]:
     return blocks or [build_text_block("No request is pending.")]
 
 
-def find_skips(kube: Kube, settings: Settings, names: Sequence[str]) -> dict[str, Problem]:
+def find_skips(kube: Kube, settings: Settings, names: Sequence[str]) -> dict[str, Notice]:
     """Return why a request must not change some of these nodes.
 
     Any minion can send a request, for example at every boot, so one only ever adds a new node.

@@ -15,7 +15,7 @@ from metalk8s_expand.cluster.workloads.placement import matches_any_term
 from metalk8s_expand.cluster.workloads.readiness import has_stayed_up, was_up
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject, get_name
-from metalk8s_expand.platform.messages import Problem, to_problem
+from metalk8s_expand.platform.messages import Notice, to_notice
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.record import NodeBaseline
 
@@ -60,7 +60,7 @@ def read_baseline(
 
 def find_regressions(
     run: RunContext, name: str, baseline: NodeBaseline, is_rebooted: bool
-) -> Iterator[Problem]:
+) -> Iterator[Notice]:
     cluster, now = run.cluster, run.clock.now()
     pods = cluster.kube.list_node_pods(name)
     for subject, old_id in baseline.pods.items():
@@ -73,12 +73,12 @@ def find_regressions(
         daemon_set = drain_rules.Owner(namespace, "apps/v1", kind, owner)
         if own or kind != "DaemonSet" or owners.read_owner(cluster.kube, daemon_set) is not None:
             reason = drain_rules.explain_pod(own[-1]) if own else "it has no Pod there now"
-            yield to_problem(f"{subject} worked on the node before: {reason}")
+            yield to_notice(f"{subject} worked on the node before: {reason}")
     for path, mount in _read_mounts(cluster, name, list(baseline.volumes)).items():
         if mount != baseline.volumes[path]:
             place = f"on ({mount})" if mount else "missing"
             message = f"the volume {path} was on ({baseline.volumes[path]}), and is now {place}"
-            yield Problem("volume-not-mounted", message)
+            yield Notice("volume-not-mounted", message)
 
 
 def _name(pod: PodObject) -> str:

@@ -23,7 +23,7 @@ from metalk8s_expand.operations.reboot.request import MODES, RebootRequest
 from metalk8s_expand.platform import errors, messages
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels, get_name, get_uid
-from metalk8s_expand.platform.messages import Command, Hint, Problem, build_command, label_with_node
+from metalk8s_expand.platform.messages import Command, Hint, Notice, build_command, label_with_node
 from metalk8s_expand.platform.salt.master import get_master_node
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs import unfinished
@@ -93,11 +93,11 @@ class RebootPlan(BasePlan):
     # Those that an earlier run of the request has finished.
     done: list[str] = field(default_factory=list)
     # Those whose minion is silent. They fail the run, but do not hold up the others.
-    unreachable: list[Problem] = field(default_factory=list)
+    unreachable: list[Notice] = field(default_factory=list)
     members: Sequence[Member] | None = None
     losses: list[Loss] = field(default_factory=list)
-    refusals: list[Problem] = field(default_factory=list)
-    warnings: list[Problem] = field(default_factory=list)
+    refusals: list[Notice] = field(default_factory=list)
+    warnings: list[Notice] = field(default_factory=list)
     kind: ClassVar[str] = "reboot"
 
     @property
@@ -261,9 +261,7 @@ def _join(old: RebootRecord, new: RebootRecord) -> RebootRecord:
     return replace(new, requests=keys, baseline=old.baseline, ending_boot_id=ending)
 
 
-def _explain_exclusion(
-    cluster: ClusterContext, plan: RebootPlan, node: NodeObject
-) -> list[Problem]:
+def _explain_exclusion(cluster: ClusterContext, plan: RebootPlan, node: NodeObject) -> list[Notice]:
     name = get_name(node)
     if roles.has_role(node, roles.BOOTSTRAP) or name == get_master_node(cluster.opts):
         reason = Hint(
@@ -298,7 +296,7 @@ def _plan_node(
         missing = f"the master has no state {sls} in the saltenvs {' and '.join(saltenvs)}"
         if sls.endswith(".sls"):
             missing += f"; write sls={sls.removesuffix('.sls')}, without the file's suffix"
-        plan.refusals.append(Problem("sls-not-found", missing))
+        plan.refusals.append(Notice("sls-not-found", missing))
     pods = [] if is_rebooted else drain_rules.select_pods_to_evict(kube.list_cached_pods(name))
     if is_rebooted:
         message = "an earlier run has told it to shut down, so this one only finishes that"

@@ -27,7 +27,7 @@ from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.platform import errors
 from metalk8s_expand.platform.clock import Task, Wait, poll_problems, retry
 from metalk8s_expand.platform.kubernetes.objects import get_uid
-from metalk8s_expand.platform.messages import Command, Hint, Problem, label_with_node, to_problem
+from metalk8s_expand.platform.messages import Command, Hint, Notice, label_with_node, to_notice
 from metalk8s_expand.platform.salt import orchestration_result
 from metalk8s_expand.platform.sanitize import sanitize_json
 from metalk8s_expand.runs.down_nodes import SHUTDOWN_TIMEOUT_S, find_down
@@ -113,9 +113,7 @@ class Reboot:
         wait = Wait(what, CHECK_TIMEOUT_S, hint=RETRY_HINT, error=errors.UnreachableError)
         return retry(replace(wait, node=self.name), attempt, self.run.clock)
 
-    def wait(
-        self, step: StepName, wait: Wait, find: Callable[[], Sequence[Problem]]
-    ) -> Task[float]:
+    def wait(self, step: StepName, wait: Wait, find: Callable[[], Sequence[Notice]]) -> Task[float]:
         notice = WaitNotice(self.run.progress, self.run.clock, self.name, step)
         wait = replace(wait, interval=POLL_INTERVAL_S, node=self.name, hint=wait.hint or RETRY_HINT)
         return poll_problems(wait, notice.watch(find), self.run.clock)
@@ -167,9 +165,9 @@ def drain_node(reboot: Reboot) -> Task[str]:
         drain.must_leave = lambda pod: True
     summaries.append((yield from drain.evict()))
 
-    def find_volumes() -> list[Problem]:
+    def find_volumes() -> list[Notice]:
         status: Mapping[str, Any] = (kube.node(name) or {}).get("status") or {}
-        return [to_problem("its kubelet still uses a volume")] if status.get("volumesInUse") else []
+        return [to_notice("its kubelet still uses a volume")] if status.get("volumesInUse") else []
 
     # A volume can only move once the kubelet has reported it unmounted. A DaemonSet's never is.
     with suppress(errors.DeadlineError):
@@ -186,7 +184,7 @@ def apply_state(reboot: Reboot) -> Task[str]:
     arguments = [sls, {"__kwarg__": True, "saltenv": reboot.plan.saltenv}]
     watch, query_at = JobWatch(run), run.clock.monotonic() + MINION_INTERVAL_S
 
-    def find_problems() -> list[Problem]:
+    def find_problems() -> list[Notice]:
         nonlocal query_at
         if job.read_first_returns():
             return []
@@ -194,7 +192,7 @@ def apply_state(reboot: Reboot) -> Task[str]:
             if not watch.query([name]) and not watch.unresponsive:
                 return []
             query_at = run.clock.monotonic() + MINION_INTERVAL_S
-        return [_explain_silence(reboot) if watch.unresponsive else to_problem("it is running")]
+        return [_explain_silence(reboot) if watch.unresponsive else to_notice("it is running")]
 
     wait = Wait(f"the state {sls}", reboot.batch.settings.deploy_timeout)
     try:
@@ -311,9 +309,9 @@ def _wait_for_host(reboot: Reboot, step: StepName, is_told: bool = False) -> Tas
     run, name = reboot.run, reboot.name
     started = run.clock.monotonic()
     query_at = started + MINION_INTERVAL_S * is_told
-    problems = [to_problem("the host is shutting down")]
+    problems = [to_notice("the host is shutting down")]
 
-    def find_problems() -> list[Problem]:
+    def find_problems() -> list[Notice]:
         nonlocal query_at, problems
         # A kubelet that has started shows when it is worth asking the minion.
         known = ("", reboot.record.boot_id, reboot.boot.id)
@@ -327,15 +325,15 @@ def _wait_for_host(reboot: Reboot, step: StepName, is_told: bool = False) -> Tas
         if not boot:
             problems = [_explain_silence(reboot)]
         elif boot.is_ending:
-            problems = [to_problem("the host is shutting down")]
+            problems = [to_notice("the host is shutting down")]
         elif reboot.is_rebooted:
             problems = []
         elif boot.is_inhibited:
             reason = "a program blocks its shutdown; to see which, run there: "
-            problems = [Problem("shutdown-inhibited", Hint(reason, LIST_INHIBITORS))]
+            problems = [Notice("shutdown-inhibited", Hint(reason, LIST_INHIBITORS))]
         else:
             is_early = is_told and run.clock.monotonic() < started + SHUTDOWN_TIMEOUT_S
-            problems = [to_problem("the host has not begun to shut down")] if is_early else []
+            problems = [to_notice("the host has not begun to shut down")] if is_early else []
         return problems
 
     hint = "look at the host's console and at its salt-minion, and run the same command again"
@@ -343,10 +341,10 @@ def _wait_for_host(reboot: Reboot, step: StepName, is_told: bool = False) -> Tas
     return reboot.wait(step, wait, find_problems)
 
 
-def _explain_silence(reboot: Reboot) -> Problem:
+def _explain_silence(reboot: Reboot) -> Notice:
     if health.is_ready(reboot.kube.node(reboot.name) or {}):
-        return Problem("minion-unreachable", "its minion does not respond")
-    return Problem("host-down", "the host is down: neither its minion nor its kubelet responds")
+        return Notice("minion-unreachable", "its minion does not respond")
+    return Notice("host-down", "the host is down: neither its minion nor its kubelet responds")
 
 
 def verify_node(reboot: Reboot) -> Task[str]:
@@ -356,12 +354,12 @@ def verify_node(reboot: Reboot) -> Task[str]:
     scope = verification.AFTER_REBOOT
     bgp = BgpStartup(reboot.kube, run.clock, pod_test.routes, name, has_failed=lambda peer: False)
 
-    def find_faults() -> Sequence[Problem]:
+    def find_faults() -> Sequence[Notice]:
         if health.get_boot_id(reboot.kube.node(name) or {}) != reboot.boot.id:
-            return [Problem("node-not-ready", "its kubelet has not reported this boot", name)]
+            return [Notice("node-not-ready", "its kubelet has not reported this boot", name)]
         return verification.find_node_problems(run.cluster, name, scope, reboot.kubelet)
 
-    def find_regressions() -> Sequence[Problem]:
+    def find_regressions() -> Sequence[Notice]:
         with run.keep_alive():
             return list(baseline.find_regressions(run, name, before, reboot.is_rebooted))
 

@@ -28,14 +28,7 @@ from metalk8s_expand.platform.kubernetes.objects import (
     get_name,
     get_taints,
 )
-from metalk8s_expand.platform.messages import (
-    Command,
-    Hint,
-    Problem,
-    Text,
-    build_command,
-    to_problem,
-)
+from metalk8s_expand.platform.messages import Command, Hint, Notice, Text, build_command, to_notice
 from metalk8s_expand.platform.parsing.addresses import canonicalize
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -49,9 +42,9 @@ _LABEL_PREFIX = "metadata.labels["
 def find_blocker(
     node: NodeSpec,
     node_obj: NodeObject,
-    known_blocker: Problem | None = None,
+    known_blocker: Notice | None = None,
     changing_roles: Collection[str] = (),
-) -> Problem | None:
+) -> Notice | None:
     """Return why an existing Node must not be changed to match its pillar entry, or None.
 
     If a Node is Ready at another address, its name belongs to a different host. ``known_blocker``
@@ -59,7 +52,7 @@ def find_blocker(
     also installs or removes their components.
     """
     if roles.BOOTSTRAP in roles.parse_roles(get_labels(node_obj)):
-        return to_problem(f"{node.name} is the bootstrap node: remove it from the declaration")
+        return to_notice(f"{node.name} is the bootstrap node: remove it from the declaration")
     if termination.is_terminating(node_obj):
         return termination.explain(node_obj, node)
     if not is_deployed(node_obj):
@@ -72,8 +65,8 @@ def find_blocker(
 
 
 def _explain_address_change(
-    node: NodeSpec, node_obj: NodeObject, known_blocker: Problem | None
-) -> Problem | None:
+    node: NodeSpec, node_obj: NodeObject, known_blocker: Notice | None
+) -> Notice | None:
     internal_ips = list_internal_ips(node_obj)
     has_moved = (
         bool(internal_ips and node.address) and canonicalize(node.address) not in internal_ips
@@ -96,13 +89,13 @@ def _explain_address_change(
                 "; if a new host is to replace it: ",
                 build_command("replace_node", node.name),
             )
-        return known_blocker or to_problem(message)
+        return known_blocker or to_notice(message)
     return None
 
 
 def _explain_role_change(
     node: NodeSpec, node_obj: NodeObject, changing_roles: Collection[str]
-) -> Problem | None:
+) -> Notice | None:
     current = roles.parse_roles(get_labels(node_obj))
     added = roles.subtract_core_roles(health.list_added_roles(node, node_obj), changing_roles)
     removed = roles.subtract_core_roles(current, [*node.roles, *changing_roles])
@@ -119,13 +112,13 @@ def _explain_role_change(
             f"{difference}. To add {', '.join(added)}: ",
             node.command(redeploy=True),
         )
-        return Problem(REDEPLOY_REQUIRED_CODE, message, node.name)
+        return Notice(REDEPLOY_REQUIRED_CODE, message, node.name)
     return None
 
 
 def find_unlabeled_member(
     node: NodeSpec, node_obj: NodeObject | None, members: Sequence[Member]
-) -> Problem | None:
+) -> Notice | None:
     """Return a problem if the node has an etcd voter that neither its entry nor its Node shows."""
     presence = Presence.in_cluster(node.name, node_obj, members)
     if not presence.member or node.is_etcd or roles.ETCD in Presence(node_obj).roles:
@@ -142,14 +135,14 @@ def find_unlabeled_member(
 
 def _describe_removed_roles(
     node: NodeSpec, difference: str, removed: Collection[str], keep: Text
-) -> Problem:
+) -> Notice:
     message = Hint(
         f"{difference}. To keep it running, declare ",
         keep,
         f"; to take away {', '.join(removed)}, which drains and wipes it: ",
         format_replacement(node),
     )
-    return Problem("roles-need-replacement", message, node.name)
+    return Notice("roles-need-replacement", message, node.name)
 
 
 def format_replacement(node: NodeSpec) -> Command:

@@ -42,7 +42,7 @@ from metalk8s_expand.platform.errors import ConflictError, ExpandError, Settings
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import AttemptLimit, Kube, retry_on_conflict
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels, get_uid
-from metalk8s_expand.platform.messages import Command, Hint, Problem, join_hints, to_problem
+from metalk8s_expand.platform.messages import Command, Hint, Notice, join_hints, to_notice
 
 log = logging.getLogger(__name__)
 
@@ -65,10 +65,10 @@ class RegisteredNodes:
     # The error for each record that cannot be parsed.
     record_errors: Mapping[str, SettingsError]
 
-    def describe_record_error(self, name: str) -> Problem:
+    def describe_record_error(self, name: str) -> Notice:
         """Return the error and its fix for a Node whose ownership record cannot be parsed."""
         error = self.record_errors[name]
-        return to_problem(join_hints([error.message, error.hint]))
+        return to_notice(join_hints([error.message, error.hint]))
 
 
 def observe(
@@ -129,7 +129,7 @@ def register(
     that the caller's drain had to leave and that it ``may_stop``.
     """
 
-    def attempt() -> tuple[FieldChanges, Problem | None]:
+    def attempt() -> tuple[FieldChanges, Notice | None]:
         record = StoredRecord(kube, node.name)
         node_obj = kube.node(node.name)
         termination.ensure_not_terminating(node_obj, "register", node)
@@ -163,7 +163,7 @@ def register(
 
 def _find_patch_blocker(
     node: NodeSpec, node_obj: NodeObject, changes: FieldChanges, added_roles: Collection[str]
-) -> Problem | None:
+) -> Notice | None:
     current_roles = roles.parse_roles(get_labels(node_obj))
     blocker = None
     if changes and set(current_roles) != set(node.roles):
@@ -174,9 +174,9 @@ def _find_patch_blocker(
 
 def _explain_displacement(
     kube: Kube, node: NodeSpec, update: SchedulingChange, may_stop: PodFilter
-) -> Problem | None:
+) -> Notice | None:
     if pods := [pod for pod in update.find_displaced(kube.list_cached_pods) if not may_stop(pod)]:
-        return to_problem(Hint(describe_displaced(pods), "; to drain them first: ", node.command()))
+        return to_notice(Hint(describe_displaced(pods), "; to drain them first: ", node.command()))
     return None
 
 

@@ -23,7 +23,7 @@ from metalk8s_expand.platform.clock import Clock, Task, Wait, poll_problems
 from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.kubernetes.client import Kube, find_rejection
 from metalk8s_expand.platform.kubernetes.objects import PodObject
-from metalk8s_expand.platform.messages import Hint, Problem, label_with_node, to_problem
+from metalk8s_expand.platform.messages import Hint, Notice, label_with_node, to_notice
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.output.progress import WaitNotice
 from metalk8s_expand.runs.steps import StepName
@@ -46,7 +46,7 @@ def wait_for_orphaned_pods(run: RunContext, name: str) -> Task[None]:
     blocked: list[BlockedPod] = []
     explain_at = 0.0
 
-    def find_problems() -> list[Problem]:
+    def find_problems() -> list[Notice]:
         nonlocal blocked, explain_at
         run.ensure_not_stopped()
         pods = [pod for pod in _list_workloads(kube, name) if get_pod_identity(pod) in orphans]
@@ -61,7 +61,7 @@ def wait_for_orphaned_pods(run: RunContext, name: str) -> Task[None]:
             return problems
         names = format_first_names(remaining)
         message = f"kube-controller-manager has yet to delete these Pods of the old node: {names}"
-        return [to_problem(message)]
+        return [to_notice(message)]
 
     wait = Wait(
         "the Pods of the old node to be deleted",
@@ -77,7 +77,7 @@ def wait_for_orphaned_pods(run: RunContext, name: str) -> Task[None]:
 
 def predict_remaining_pods(
     kube: Kube, names: Collection[str], removed: str, clock: Clock
-) -> list[Problem]:
+) -> list[Notice]:
     """Return a warning for each Pod that would hold up the new Node of one of these names.
 
     ``removed`` names a node that the run removes first. That evicts its Pods, so that no webhook

@@ -31,10 +31,10 @@ from metalk8s_expand.platform.kubernetes.objects import PodObject, get_uid
 from metalk8s_expand.platform.messages import (
     GENERAL_CODE,
     Hint,
-    Problem,
+    Notice,
     join_hints,
     label_with_node,
-    to_problem,
+    to_notice,
 )
 from metalk8s_expand.runs.drain import MAX_EVICTION_BLOCK_S, POLL_INTERVAL_S
 from metalk8s_expand.runs.output.lines import NOTHING_TO_DO
@@ -73,7 +73,7 @@ def drain_node(removal: Removal) -> Task[str]:
             f"the kubelet of {removal.name} could not stop these Pods, so they were left to the"
             f" reset of the host: {names}"
         )
-        removal.batch.notes.append(to_problem(note))
+        removal.batch.notes.append(to_notice(note))
     else:
         yield from wait_for_volumes(removal, StepName.DRAIN)
     yield from drain.wait_for_recovery()
@@ -111,7 +111,7 @@ def evict_without_grace(removal: Removal, pods: Sequence[PodObject]) -> Task[lis
         return [pod for pod, result in evictions.results if result.failed]
 
 
-def describe_unevicted(node: str, pods: Sequence[PodObject]) -> Problem:
+def describe_unevicted(node: str, pods: Sequence[PodObject]) -> Notice:
     names = format_first_names([format_pod_name(pod) for pod in pods])
     message = (
         "these Pods could not be evicted, so Kubernetes deletes them about a minute after the"
@@ -172,9 +172,9 @@ def wait_for_volumes(removal: Removal, step: StepName) -> Task[bool]:
     run = removal.run
     notice = WaitNotice(run.progress, run.clock, removal.name, step)
 
-    def find_attached() -> list[Problem]:
+    def find_attached() -> list[Notice]:
         volumes = removal.batch.attachments.read().get(removal.name, ())
-        return [to_problem(volume) for volume in sorted(volumes)]
+        return [to_notice(volume) for volume in sorted(volumes)]
 
     def attempt() -> bool | Pending:
         attached = collect_problems(find_attached)
@@ -189,7 +189,7 @@ def wait_for_volumes(removal: Removal, step: StepName) -> Task[bool]:
         return (yield from poll(wait, attempt, run.clock))
     except DeadlineError as error:
         note = f"volumes are still attached to {removal.name} after {DETACH_TIMEOUT_S:.0f} s: "
-        removal.batch.notes.append(to_problem(Hint(note, join_hints(error.problems, ", "))))
+        removal.batch.notes.append(to_notice(Hint(note, join_hints(error.problems, ", "))))
         return False
 
 

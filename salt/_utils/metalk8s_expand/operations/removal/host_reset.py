@@ -26,7 +26,7 @@ from metalk8s_expand.platform.errors import (
     SettingsError,
     UnreachableError,
 )
-from metalk8s_expand.platform.messages import Hint, join_hints, load_hint, to_problem
+from metalk8s_expand.platform.messages import Hint, join_hints, load_hint, to_notice
 from metalk8s_expand.platform.parsing.schema import derive_schema
 from metalk8s_expand.platform.remote import reset_host
 from metalk8s_expand.platform.salt.master import read_master_key
@@ -233,7 +233,7 @@ def apply_action(
             f"the host could not {_ACTIONS[mode]}",
             code="host-reset-failed",
             node=node.name,
-            problems=[to_problem(failure) for failure in response["failed"]],
+            problems=[to_notice(failure) for failure in response["failed"]],
             hint=(
                 "fix it on the host and run the same command again, which skips what is done; if"
                 " the host is beyond repair, switch it off and use force=True"

@@ -28,7 +28,7 @@ from metalk8s_expand.platform.kubernetes.objects import (
 )
 from metalk8s_expand.platform.messages import (
     Command,
-    Problem,
+    Notice,
     build_command,
     serialize_details,
     serialize_texts,
@@ -90,7 +90,7 @@ class Losses:
     # In the notation of kubectl: KEY=VALUE:EFFECT.
     taints: Sequence[str] = ()
 
-    def describe(self, new_name: str) -> list[Problem]:
+    def describe(self, new_name: str) -> list[Notice]:
         """Return a warning about the roles and one about the labels."""
         labels = [f"{key}={value}" for key, value in self.labels.items()]
         kinds = (
@@ -98,7 +98,7 @@ class Losses:
             ("labels-not-kept", "labels", labels),
         )
         return [
-            Problem(
+            Notice(
                 code,
                 f"the replacement does not get these {noun} of the old node: {', '.join(items)};"
                 f" to keep them, declare them for {new_name}, unless an agent maintains them",
@@ -194,7 +194,7 @@ class ReplacementPlan(BasePlan):
     # The error that stops the run from starting.
     rejection: ExpandError | None
     # Notes for the report about the jobs that were killed before planning.
-    notes: tuple[Problem, ...] = ()
+    notes: tuple[Notice, ...] = ()
     kind: ClassVar[str] = "replacement"
 
     @property
@@ -241,7 +241,7 @@ class ReplacementPlan(BasePlan):
         return stages
 
     @property
-    def warnings(self) -> list[Problem]:
+    def warnings(self) -> list[Notice]:
         return self.losses.describe(self.request.new)
 
     @property

@@ -37,7 +37,7 @@ from metalk8s_expand.platform.errors import (
     raise_if_error,
 )
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_uid
-from metalk8s_expand.platform.messages import Hint, Problem, build_command, to_problem
+from metalk8s_expand.platform.messages import Hint, Notice, build_command, to_notice
 from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.runs import approvals, orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
@@ -110,7 +110,7 @@ def _ensure_new_host_passes(run: RunContext, settings: Settings, plan: Replaceme
 
 def _check_host(
     run: RunContext, settings: Settings, plan: ReplacementPlan, node_plan: NodePlan
-) -> list[Problem]:
+) -> list[Notice]:
     node, adjustments = node_plan.node, node_plan.adjustments
     installer = installers.get_installer(run.cluster, node)
     if plan.observed.keeps_host:
@@ -118,9 +118,9 @@ def _check_host(
         old = replace(node, name=plan.request.old)
         with run.keep_alive(interruptible=True):
             failures = installer.check_prepared_hosts(run.cluster, [old])
-        return list(map(to_problem, failures.values()))
+        return list(map(to_notice, failures.values()))
     if adjustments.inspection_error:
-        return [to_problem(adjustments.inspection_error)]
+        return [to_notice(adjustments.inspection_error)]
     if adjustments.preparation is None:
         return []
     return installer.check_new_host(run, settings, node, adjustments.preparation)
@@ -230,7 +230,7 @@ def _ensure_not_busy(run: RunContext, name: str) -> None:
             "a job of an interrupted run is still running on this node, so nothing was started",
             code="node-busy",
             node=name,
-            problems=[to_problem(run.busy[name])],
+            problems=[to_notice(run.busy[name])],
             hint=Hint(
                 "wait for the job to finish and run the same command again; if it is stuck, first"
                 " remove the node: ",
@@ -302,9 +302,9 @@ def _finish(
         run.journal.update(old, unfinished=None)
         if old in settings.nodes:
             message = f"the declaration still lists {old}, which stays out; delete it there"
-            result = result.with_notes(Problem("node-still-declared", message))
+            result = result.with_notes(Notice("node-still-declared", message))
     if plan.order is not Order.ADD_ONLY:
         return result.with_details({"replaced": old})
     if plan.has_work:
-        return result.with_notes(Problem("nothing-to-remove", f"nothing to remove: {plan.reason}"))
-    return result.with_notes(Problem("nothing-to-replace", f"nothing to replace: {plan.reason}"))
+        return result.with_notes(Notice("nothing-to-remove", f"nothing to remove: {plan.reason}"))
+    return result.with_notes(Notice("nothing-to-replace", f"nothing to replace: {plan.reason}"))

@@ -40,13 +40,13 @@ from metalk8s_expand.platform.documentation import locate_document
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
 from metalk8s_expand.platform.messages import (
     Hint,
-    Problem,
+    Notice,
     Text,
     build_command,
     describe_node,
     join_hints,
     label_with_node,
-    to_problem,
+    to_notice,
 )
 from metalk8s_expand.platform.salt.master import get_master_node
 from metalk8s_expand.platform.salt.minions import Silence
@@ -80,7 +80,7 @@ class Audit:
     # Each declared node of the selection is expected in the cluster, or is one of the others.
     expected: Mapping[str, NodeSpec]
     prepared: Collection[str]
-    removed: Mapping[str, Problem]
+    removed: Mapping[str, Notice]
     # The selected Nodes that are in service, declared or not.
     deployed: Nodes
     # The Node of a returned host has the wrong address or no roles, which needs no fix of its own.
@@ -124,7 +124,7 @@ def check_health(
         faults += expired
     # A dead host stays Ready for a while. Most kubelets have renewed their Leases by now.
     faults += heartbeats.wait(ready, clock).values()
-    failures: list[Problem] = []
+    failures: list[Notice] = []
     untested = [health.describe_untested(list(audit.selection or ()))]
     if probe:
         failures, untested = _run_pod_test(audit, ready, clock, progress)
@@ -193,7 +193,7 @@ def _read_audit(
     )
 
 
-def _check_duplicates(audit: Audit, names: Sequence[str]) -> tuple[list[Problem], list[Problem]]:
+def _check_duplicates(audit: Audit, names: Sequence[str]) -> tuple[list[Notice], list[Notice]]:
     """Return the problems and the warnings about copied and returned hosts."""
     declared = audit.settings.nodes
     # The verdict reports a node that is not at its declared address.
@@ -210,14 +210,14 @@ def _check_duplicates(audit: Audit, names: Sequence[str]) -> tuple[list[Problem]
     try:
         survey = search(addresses)
     except UnreachableError as error:
-        problems.append(error.as_problem.prepend("cannot look for copies of the hosts: "))
+        problems.append(error.as_notice.prepend("cannot look for copies of the hosts: "))
         # Returned hosts are found without any job.
         survey = search()
     problems += [each for each in survey.problems if audit.is_selected(each.node)]
     return problems, survey.warnings
 
 
-def _check_cluster(audit: Audit) -> Iterator[Problem]:
+def _check_cluster(audit: Audit) -> Iterator[Notice]:
     cluster, declared, members = audit.cluster, audit.settings.nodes, audit.overview.etcd.members
     yield from verification.find_cluster_problems(cluster, members)
     for problem in verification.find_undeclared_without_member(cluster, audit.snapshot, declared):
@@ -232,7 +232,7 @@ def _check_cluster(audit: Audit) -> Iterator[Problem]:
             )
 
 
-def _check_shared_pods(audit: Audit) -> Iterator[Problem]:
+def _check_shared_pods(audit: Audit) -> Iterator[Notice]:
     """The add-ons and the controllers serve every node, wherever they run."""
     yield from verification.find_addon_problems(audit.cluster, audit.nodes.values())
     by_pod = verification.find_unready_control_plane_pods(audit.cluster.kube, audit.expected)
@@ -240,7 +240,7 @@ def _check_shared_pods(audit: Audit) -> Iterator[Problem]:
         yield from problems
 
 
-def _check_nodes(audit: Audit) -> Iterator[Problem]:
+def _check_nodes(audit: Audit) -> Iterator[Notice]:
     """A node that is terminating, or that an operation owns, need not match its declaration."""
     cluster, nodes = audit.cluster, audit.nodes
     declared = {
@@ -272,7 +272,7 @@ def _check_nodes(audit: Audit) -> Iterator[Problem]:
             lacks_roles = health.list_added_roles(node, nodes[name])
             command = node.command(redeploy=True) if lacks_roles else node.command()
             message = join_hints([deploying[name], advice or Hint("finish it: ", command)])
-            yield Problem("deployment-unfinished", message, name, f"Node {name}: ")
+            yield Notice("deployment-unfinished", message, name, f"Node {name}: ")
         else:
             yield from health.find_cordon_problems(nodes[name], advice=advice)
     for name in others:
@@ -285,19 +285,19 @@ def _check_nodes(audit: Audit) -> Iterator[Problem]:
             yield from health.find_cordon_problems(nodes[name], False, audit.advice.get(name))
 
 
-def _check_api_servers(audit: Audit) -> Iterator[Problem]:
+def _check_api_servers(audit: Audit) -> Iterator[Notice]:
     """Check those of the masters that get no verdict."""
     servers = audit.overview.api_servers
     if servers.unknown:
-        yield to_problem(f"the state of the API servers is unknown: {servers.unknown}")
+        yield to_notice(f"the state of the API servers is unknown: {servers.unknown}")
     for name in servers.missing:
         node_obj = audit.nodes[name]
         if name not in audit.expected and is_in_service(node_obj) and get_internal_ip(node_obj):
             fault = f"the API server of {name} is not an endpoint of the kubernetes Service"
-            yield to_problem(Hint(fault, "; see its log: ", build_command("logs", name)))
+            yield to_notice(Hint(fault, "; see its log: ", build_command("logs", name)))
 
 
-def _mark_failed_servers(servers: ApiServers, problems: Sequence[Problem]) -> None:
+def _mark_failed_servers(servers: ApiServers, problems: Sequence[Notice]) -> None:
     """An API server may have failed its check before it has left the endpoints."""
     for problem in problems:
         if problem.code == verification.API_SERVER_CODE and problem.node in servers.answering:
@@ -305,10 +305,10 @@ def _mark_failed_servers(servers: ApiServers, problems: Sequence[Problem]) -> No
             servers.missing.append(problem.node)
 
 
-def _check_unfinished_work(audit: Audit, now: float) -> tuple[list[Problem], list[Problem]]:
+def _check_unfinished_work(audit: Audit, now: float) -> tuple[list[Notice], list[Notice]]:
     """Return the messages that fail the check, and those about other nodes."""
-    own: list[Problem] = []
-    other: list[Problem] = []
+    own: list[Notice] = []
+    other: list[Notice] = []
     for message in describe_unfinished(audit.cluster, audit.works, now):
         work = audit.works[str(message.node)]
         if isinstance(work, unfinished.UnfinishedReboot):
@@ -330,7 +330,7 @@ def _read_renewal(cluster: ClusterContext) -> expiry.Renewal:
 
 def _run_pod_test(
     audit: Audit, names: Sequence[str], clock: Clock, progress: Progress
-) -> tuple[list[Problem], list[Problem]]:
+) -> tuple[list[Notice], list[Notice]]:
     """Return the problems, starting with the nodes that are at fault, and what is untested."""
     images = pod_test.PodTestImages(audit.cluster, audit.settings)
     test = pod_test.PodTest(audit.cluster, images.select, clock, deletes_leftovers=False)
@@ -338,14 +338,14 @@ def _run_pod_test(
     test.announce_passed(progress, results)
     test.clean_up(clock)
     errors = sorted(filter(None, results.values()), key=pod_test.is_node_at_fault, reverse=True)
-    problems = [error.as_problem for error in errors]
-    untested: list[Problem] = []
+    problems = [error.as_notice for error in errors]
+    untested: list[Notice] = []
     for gap in test.list_gaps():
         (problems if gap.code == pod_test.UNREACHABLE_PEER_CODE else untested).append(gap)
     return problems, untested
 
 
-def _find_warnings(audit: Audit, problems: Sequence[Problem]) -> Iterator[Problem]:
+def _find_warnings(audit: Audit, problems: Sequence[Notice]) -> Iterator[Notice]:
     cluster, declared = audit.cluster, audit.settings.nodes
     expected = list(audit.expected.values())
     yield from cluster_checks.find_version_problems(cluster, audit.snapshot, expected)
@@ -371,7 +371,7 @@ def _find_warnings(audit: Audit, problems: Sequence[Problem]) -> Iterator[Proble
         yield label_with_node("minion-without-node", name, message)
 
 
-def _describe_unchecked_nodes(audit: Audit) -> list[Problem]:
+def _describe_unchecked_nodes(audit: Audit) -> list[Notice]:
     declared, nodes = audit.settings.nodes, audit.nodes
     if audit.selection is None:
         label = "the Nodes that are neither declared nor deployed"
@@ -381,11 +381,11 @@ def _describe_unchecked_nodes(audit: Audit) -> list[Problem]:
     else:
         label = "the nodes that were not selected"
         names = sorted({*declared, *nodes}.difference(audit.selection))
-    return [to_problem(f"{label}: {format_first_names(names)}")] if names else []
+    return [to_notice(f"{label}: {format_first_names(names)}")] if names else []
 
 
 def _build_error(
-    audit: Audit, problems: Sequence[Problem], certificates: expiry.CertificatesByNode
+    audit: Audit, problems: Sequence[Notice], certificates: expiry.CertificatesByNode
 ) -> DeployError:
     """The commands for many nodes are in the hint. None undoes an unfinished operation."""
     not_to_add = {*audit.nodes, *audit.advice, *audit.returned}

@@ -11,7 +11,7 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.status.overview import Nodes
 from metalk8s_expand.operations.status.results import NodeState, NodeStatus, PreparedHost
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels
-from metalk8s_expand.platform.messages import Problem, Text
+from metalk8s_expand.platform.messages import Notice, Text
 from metalk8s_expand.runs import unfinished
 from metalk8s_expand.runs.journal.reader import describe_unfinished
 from metalk8s_expand.runs.journal.record import JournalRecord
@@ -24,7 +24,7 @@ def judge_nodes(
     journal: JournalRecord | None,
     in_progress: Collection[str],
     now: float,
-) -> tuple[dict[str, NodeStatus], list[Problem]]:
+) -> tuple[dict[str, NodeStatus], list[Notice]]:
     """Return each node's status, and the unfinished work on nodes that no longer have one."""
     works = unfinished.select_open(journal, observed, declared)
     advice = unfinished.index_advice(works)
@@ -35,7 +35,7 @@ def judge_nodes(
         node_roles = node.roles if node else roles.parse_roles(get_labels(observed[name]))
         nodes[name] = NodeStatus(state, node_roles, node is not None, problems)
 
-    others: list[Problem] = []
+    others: list[Notice] = []
     for message in describe_unfinished(cluster, works, now):
         if (name := str(message.node)) not in in_progress:
             (nodes[name].problems if name in nodes else others).append(message)
@@ -47,7 +47,7 @@ def judge_nodes(
 
 def _judge(
     node: NodeSpec | None, node_obj: NodeObject | None, in_progress: bool, advice: Text | None
-) -> tuple[NodeState, list[Problem]]:
+) -> tuple[NodeState, list[Notice]]:
     if node_obj is not None and termination.is_terminating(node_obj):
         return NodeState.TERMINATING, [termination.explain(node_obj, None if advice else node)]
     if node and in_progress:

@@ -36,7 +36,7 @@ from metalk8s_expand.platform.kubernetes.objects import (
     get_labels,
     get_name,
 )
-from metalk8s_expand.platform.messages import Problem, to_problem
+from metalk8s_expand.platform.messages import Notice, to_notice
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs.locking import rules
 from metalk8s_expand.runs.locking.holder import is_alive
@@ -85,12 +85,12 @@ def read_overview(cluster: ClusterContext, nodes: Nodes, now: float) -> Overview
     )
 
 
-def read_proxies(cluster: ClusterContext, overview: Overview) -> tuple[Proxies, list[Problem]]:
+def read_proxies(cluster: ClusterContext, overview: Overview) -> tuple[Proxies, list[Notice]]:
     """Ask the minions, and add the outdated proxies that no label reveals to the overview."""
     try:
         proxies = inspect_proxies(cluster)
     except ExpandError as error:
-        return Proxies(), [to_problem(f"cannot read the API proxies: {error.message}")]
+        return Proxies(), [to_notice(f"cannot read the API proxies: {error.message}")]
     overview.proxies_behind = sorted(proxies.outdated.union(overview.proxies_behind))
     return proxies, []
 

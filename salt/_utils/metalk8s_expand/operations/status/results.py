@@ -14,7 +14,7 @@ from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.messages import (
     MessageList,
-    Problem,
+    Notice,
     serialize_details,
     serialize_texts,
 )
@@ -23,7 +23,7 @@ from metalk8s_expand.runs.reports.render import HistoryEntry
 from metalk8s_expand.runs.reports.report import describe_member
 
 
-def serialize_problems(problems: Sequence[Problem]) -> dict[str, Any]:
+def serialize_problems(problems: Sequence[Notice]) -> dict[str, Any]:
     return {"problems": serialize_texts(problems), "problem_details": serialize_details(problems)}
 
 
@@ -40,7 +40,7 @@ class Etcd(Section):
     members: Sequence[Member] | None = None
 
     @property
-    def problems(self) -> list[Problem]:
+    def problems(self) -> list[Notice]:
         return [] if self.members is None else quorum.find_health_problems(self.members)
 
     def as_dict(self) -> dict[str, Any]:
@@ -130,7 +130,7 @@ class NodeStatus(NamedTuple):
     state: NodeState
     roles: Sequence[str]
     is_declared: bool
-    problems: list[Problem]
+    problems: list[Notice]
 
     def as_dict(self) -> dict[str, Any]:
         data = {"state": self.state.value, "roles": list(self.roles)}
@@ -157,7 +157,7 @@ class Status:
     # The active or interrupted run, and the queue.
     activity: Sequence[MessageList]
     history: Sequence[HistoryEntry]
-    warnings: Sequence[Problem]
+    warnings: Sequence[Notice]
     # A mistake in the declaration.
     error: ExpandError | None
 
@@ -191,6 +191,6 @@ class Health:
     prepared: Sequence[str]
     certificates: Mapping[str, ExpirySummary]
     history: Sequence[HistoryEntry]
-    warnings: Sequence[Problem]
-    untested: Sequence[Problem]
+    warnings: Sequence[Notice]
+    untested: Sequence[Notice]
     error: ExpandError | None

@@ -23,10 +23,10 @@ from metalk8s_expand.platform.messages import (
     Hint,
     Message,
     MessageList,
-    Problem,
+    Notice,
     load_hint,
-    load_problems,
-    to_problem,
+    load_notices,
+    to_notice,
 )
 
 T = TypeVar("T")
@@ -93,13 +93,13 @@ def group_messages(messages: Iterable[Message], known: Collection[str] = ()) -> 
     A prefix that is a bare name, as in ``w-1: timed out``, counts as a node only if it is known.
     """
 
-    def describe(problem: Problem) -> tuple[str, str]:
+    def describe(problem: Notice) -> tuple[str, str]:
         is_bare = problem.prefix.rstrip(": ") == problem.node
         if problem.node and problem.prefix and (problem.node in known or not is_bare):
             return problem.node, problem.message.text
         return "", problem.text
 
-    unique = {problem.text: problem for problem in map(to_problem, messages)}
+    unique = {problem.text: problem for problem in map(to_notice, messages)}
     lines = []
     for label, (first, *others) in group_by_cause(unique.values(), describe):
         if label == describe(first)[0]:
@@ -115,7 +115,7 @@ def build_message_block(listing: MessageList, noun: str, known: Collection[str] 
 
 
 def render_warnings(
-    warnings: Iterable[Problem], title: Segment = WARNING, known: Collection[str] = ()
+    warnings: Iterable[Notice], title: Segment = WARNING, known: Collection[str] = ()
 ) -> list[Block]:
     lines = group_messages(warnings, known)
     return [build_text_block(title, line, joined=index > 0) for index, line in enumerate(lines)]
@@ -126,7 +126,7 @@ class LoadedError(NamedTuple):
 
     headline: Hint
     node: str | None
-    problems: list[Problem]
+    problems: list[Notice]
     hint: Hint
     job: str | None
     log: Hint
@@ -140,7 +140,7 @@ def load_error(data: Mapping[str, Any]) -> LoadedError:
     return LoadedError(
         headline=load_hint(data.get("message") or data.get("text"), commands),
         node=data.get("node"),
-        problems=load_problems(problems, data.get("problem_details")),
+        problems=load_notices(problems, data.get("problem_details")),
         hint=load_hint(data.get("hint"), commands),
         job=data.get("job"),
         log=load_hint(data.get("log"), commands),

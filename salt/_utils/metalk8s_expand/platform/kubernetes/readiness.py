@@ -13,7 +13,7 @@ from contextlib import closing
 from metalk8s_expand.platform import tcp
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import API_PORT, KUBELET_PORT
-from metalk8s_expand.platform.messages import Problem, to_problem
+from metalk8s_expand.platform.messages import Notice, to_notice
 from metalk8s_expand.platform.parsing.addresses import join_host_port, parse_address
 from metalk8s_expand.platform.sanitize import quote_error, sanitize
 
@@ -27,20 +27,20 @@ MAX_REASON_LENGTH = 400
 KUBELET_TIMEOUT_S = 2.5
 
 
-def find_api_problems(kube: Kube) -> list[Problem]:
+def find_api_problems(kube: Kube) -> list[Notice]:
     return _judge_response("the API", *kube.get_text("/readyz"))
 
 
-def _judge_response(subject: str, status: int, text: str) -> list[Problem]:
+def _judge_response(subject: str, status: int, text: str) -> list[Notice]:
     if status == 200:
         return []
     # The response lists dozens of checks that have passed, too.
     failed = [line for line in text.splitlines() if line.startswith("[-]")]
     reason = sanitize("; ".join(failed) or text, MAX_REASON_LENGTH)
-    return [to_problem(f"{subject} is not ready, /readyz returned {status}: {reason}")]
+    return [to_notice(f"{subject} is not ready, /readyz returned {status}: {reason}")]
 
 
-def find_api_server_problems(address: str, authority: str) -> list[Problem]:
+def find_api_server_problems(address: str, authority: str) -> list[Notice]:
     """Return why the API server at this address is not ready, or an empty list.
 
     The request goes directly to ``address``. The load-balancing proxy that runs on each node could
@@ -57,7 +57,7 @@ def find_api_server_problems(address: str, authority: str) -> list[Problem]:
             response = connection.getresponse()
             text = response.read(MAX_RESPONSE_BYTES).decode("utf-8", "replace")
     except (OSError, http.client.HTTPException) as exc:
-        return [to_problem(f"the API server at {endpoint} does not respond: {quote_error(exc)}")]
+        return [to_notice(f"the API server at {endpoint} does not respond: {quote_error(exc)}")]
     return _judge_response(f"the API server at {endpoint}", response.status, text)
 
 

@@ -17,7 +17,7 @@ from typing import Any
 
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.messages import Command, Hint, Problem, Text, to_problem
+from metalk8s_expand.platform.messages import Command, Hint, Notice, Text, to_notice
 
 # Salt's defaults.
 DEFAULT_WORKER_THREADS = 5
@@ -101,7 +101,7 @@ def _compute_cpu_limit(cores: int, desired: int) -> Limit:
 
 def find_open_file_problems(
     opts: Mapping[str, Any], minions: int, proc: str = "/proc"
-) -> list[Problem]:
+) -> list[Notice]:
     """Check that the master may open enough files to keep this many minions connected."""
     limit = int(opts.get("max_open_files", DEFAULT_MAX_OPEN_FILES))
     if hard_limit := _read_hard_open_file_limit(opts, proc):
@@ -113,7 +113,7 @@ def find_open_file_problems(
         f"the master needs {required} open files for {minions} minions, but its limit is {limit}:"
         " raise max_open_files in its configuration, and LimitNOFILE of its service"
     )
-    return [to_problem(message)]
+    return [to_notice(message)]
 
 
 def _read_hard_open_file_limit(opts: Mapping[str, Any], proc: str) -> int | None:

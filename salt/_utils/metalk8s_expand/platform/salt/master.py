@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.messages import Command, Hint, Problem
+from metalk8s_expand.platform.messages import Command, Hint, Notice
 from metalk8s_expand.platform.parsing.reader import suggest
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.salt_calls.master import read_master_id
@@ -75,7 +75,7 @@ def read_extension_options(opts: Mapping[str, Any]) -> Mapping[str, Any]:
     return {**flat, **options}
 
 
-def find_ignored_options(opts: Mapping[str, Any]) -> list[Problem]:
+def find_ignored_options(opts: Mapping[str, Any]) -> list[Notice]:
     """Return a warning for each master option that looks like ours, but has no effect."""
     options = read_extension_options(opts)
     known = [OPTION_PREFIX + name for name in OPTIONS]
@@ -86,6 +86,6 @@ def find_ignored_options(opts: Mapping[str, Any]) -> list[Problem]:
         if key in opts and opts[key] != options[name]:
             reasons[key] = f"{name} below metalk8s_expand takes precedence; delete one of them"
     return [
-        Problem("master-option-ignored", f"the master option {sanitize(key)} is ignored: {reason}")
+        Notice("master-option-ignored", f"the master option {sanitize(key)} is ignored: {reason}")
         for key, reason in reasons.items()
     ]

@@ -17,12 +17,12 @@ from typing import Any, TypedDict, cast
 from metalk8s_expand.platform.console.formatting import MAX_FIRST_NAMES
 from metalk8s_expand.platform.messages import (
     Hint,
-    Problem,
+    Notice,
     Text,
     join_hints,
     label_with_node,
     load_hint,
-    to_problem,
+    to_notice,
 )
 from metalk8s_expand.platform.parsing.schema import as_mapping
 from metalk8s_expand.platform.remote.redact_logs import redact
@@ -91,7 +91,7 @@ class StateOutcome:
     # False if the state was skipped because a requisite failed.
     ran: bool = True
     # Why the state failed. A successful state lists the minion failures that it tolerated.
-    failures: tuple[Problem, ...] = ()
+    failures: tuple[Notice, ...] = ()
     # The minions that failed or did not return, even if the state tolerates that.
     failed_minions: tuple[str, ...] = ()
     # The comment as one line that is safe to print.
@@ -149,7 +149,7 @@ def restore_ssh_output(job_return: object, read_job: Callable[[str], object]) ->
                 returns.update(dict.fromkeys(returns, output))
 
 
-def find_problems(job_return: object) -> list[Problem]:
+def find_problems(job_return: object) -> list[Notice]:
     """Return one message for each failure in the result of an orchestration, or ``[]`` on success.
 
     States that were skipped because a requisite failed are left out. A result without any states,
@@ -158,16 +158,16 @@ def find_problems(job_return: object) -> list[Problem]:
     states = parse_states(job_return)
     if not states:
         summary = summarize_return(_join_if_list(_unwrap(job_return)))
-        return [to_problem(f"the orchestration returned no states: {summary}")]
+        return [to_notice(f"the orchestration returned no states: {summary}")]
     problems = []
     for state in states:
         if not state.ok and state.ran:
             reason = join_hints(truncate_failures(state.failures)) or state.reason
             job = f" (job {state.job})" if state.job else ""
-            problems.append(to_problem(Hint(f"state {state.name!r}: ", reason, f"{job}")))
+            problems.append(to_notice(Hint(f"state {state.name!r}: ", reason, f"{job}")))
     retcode = as_mapping(job_return).get("retcode")
     if not problems and retcode:
-        return [to_problem(f"the orchestration ended with the return code {retcode}")]
+        return [to_notice(f"the orchestration ended with the return code {retcode}")]
     return problems
 
 
@@ -197,9 +197,9 @@ def format_inline_hint(hint: Text) -> str:
     return f"; {hint!s}"
 
 
-def find_replaced_members(job_return: object) -> list[Problem]:
+def find_replaced_members(job_return: object) -> list[Notice]:
     """Return a note for each etcd member that the states replaced because it had lost its data."""
-    notes: list[Problem] = []
+    notes: list[Notice] = []
     for _, raw_state in _iterate_states(_unwrap(job_return)):
         changes = as_mapping(raw_state.get("changes"))
         for minion, minion_return in as_mapping(changes.get("ret")).items():
@@ -214,7 +214,7 @@ def find_replaced_members(job_return: object) -> list[Problem]:
     return notes
 
 
-def find_minion_failures(returns: Mapping[str, Any]) -> Iterator[Problem]:
+def find_minion_failures(returns: Mapping[str, Any]) -> Iterator[Notice]:
     """Yield a line such as ``on w-1, state 'x': REASON`` for each failure in a job's results.
 
     ``returns`` maps minion names to their results. The orchestration state that started the job may
@@ -223,14 +223,14 @@ def find_minion_failures(returns: Mapping[str, Any]) -> Iterator[Problem]:
     for name, minion_return in returns.items():
         minion = sanitize(name)
         if minion_return is False or minion_return is None:
-            yield to_problem(f"on {minion}: {NO_RESPONSE}")
+            yield to_notice(f"on {minion}: {NO_RESPONSE}")
         elif isinstance(minion_return, (list, str)) and minion_return:
-            yield to_problem(f"on {minion}: {summarize_return(_join_if_list(minion_return))}")
+            yield to_notice(f"on {minion}: {summarize_return(_join_if_list(minion_return))}")
         elif output := _summarize_failed_command(minion_return):
-            yield to_problem(f"on {minion}: {output}")
+            yield to_notice(f"on {minion}: {output}")
         for key, raw_state in _list_failed_states(minion_return):
             state = sanitize(raw_state.get("__id__") or key)
-            yield to_problem(Hint(f"on {minion}, state {state!r}: ", _summarize_comment(raw_state)))
+            yield to_notice(Hint(f"on {minion}, state {state!r}: ", _summarize_comment(raw_state)))
 
 
 def was_cut_short(state_return: object) -> bool:
@@ -240,11 +240,11 @@ def was_cut_short(state_return: object) -> bool:
     return state_return is None or (bool(codes) and codes <= {-SIGTERM, 128 + SIGTERM})
 
 
-def truncate_failures(failures: Sequence[Problem]) -> list[Problem]:
+def truncate_failures(failures: Sequence[Notice]) -> list[Notice]:
     """A state may fail on every node of a large cluster, with one message for each."""
     truncated = list(failures[:MAX_FIRST_NAMES])
     if len(failures) > MAX_FIRST_NAMES:
-        truncated.append(to_problem(f"and {len(failures) - MAX_FIRST_NAMES} more"))
+        truncated.append(to_notice(f"and {len(failures) - MAX_FIRST_NAMES} more"))
     return truncated
 
 
@@ -365,7 +365,7 @@ def _parse_state(
             }
     elif not runner_failures and isinstance(runner_return, str) and runner_return.strip():
         # A failed runner returns the text of its exception.
-        runner_failures = [to_problem(summarize_return(runner_return))]
+        runner_failures = [to_notice(summarize_return(runner_return))]
 
     failed_returns = {
         minion: value
@@ -398,10 +398,10 @@ def _get_minion_returns(changes: Mapping[str, object], comment: str) -> Mapping[
     return {minion: changes[minion] for minion in failed_minions if minion in changes}
 
 
-def _find_runner_failures(value: object) -> list[Problem]:
+def _find_runner_failures(value: object) -> list[Notice]:
     """Return the failures in a runner's return value, regardless of the state's result."""
     if isinstance(value, str) and value.lstrip().startswith(INVALID_ARGUMENTS):
-        return [to_problem(summarize_return(value.partition("\n\nUsage:")[0]))]
+        return [to_notice(summarize_return(value.partition("\n\nUsage:")[0]))]
     if not isinstance(value, Mapping):
         return []
     if isinstance(value.get("data"), Mapping):
@@ -410,7 +410,7 @@ def _find_runner_failures(value: object) -> list[Problem]:
     if value.get("retcode") or value.get("result") is False:
         reason = value.get("error") or value.get("errors") or value.get("comment") or value
         return [
-            to_problem(f"the runner returned a failure: {summarize_return(_join_if_list(reason))}")
+            to_notice(f"the runner returned a failure: {summarize_return(_join_if_list(reason))}")
         ]
     return []
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from metalk8s_expand.pillar_guard import isolation
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
-from metalk8s_expand.platform.messages import Problem, to_problem
+from metalk8s_expand.platform.messages import Notice, to_notice
 from metalk8s_expand.platform.parsing.schema import as_mapping
 from metalk8s_expand.platform.salt.master import get_pillar_id
 from metalk8s_expand.platform.salt.pillar_errors import UNICODE_SPACE, explain_error, find_mistakes
@@ -43,7 +43,7 @@ class CompiledPillar:
     data: dict[str, Any]
     # The minion ID for which the pillar was compiled, such as ``bootstrap_master``.
     name: str
-    problems: tuple[InvalidField | Problem, ...] = ()
+    problems: tuple[InvalidField | Notice, ...] = ()
     # The data of each file merged with its includes, in rendering order.
     files: Mapping[Path, Any] = field(default_factory=dict)
 
@@ -110,7 +110,7 @@ def compile_pillar(opts: Mapping[str, Any], master_id: str | None = None) -> Com
     declaring = [file for file in files if PILLAR_KEY in file.content]
     messages += _find_erasing_keys(declaring, data)
     messages += _find_unicode_spaces(declaring)
-    problems: list[InvalidField | Problem] = list(map(to_problem, dict.fromkeys(messages)))
+    problems: list[InvalidField | Notice] = list(map(to_notice, dict.fromkeys(messages)))
     problems += _find_conflicting_nodes(declaring)
     log.debug("compiled the master's pillar: %d files, %d problems", len(files), len(problems))
     merged_by_path = {Path(path): merged for path, (_, _, merged) in rendered.items()}

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.messages import Hint, to_problem
+from metalk8s_expand.platform.messages import Hint, to_notice
 from metalk8s_expand.platform.remote.redact_logs import redact
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.platform.ssh import process
@@ -92,7 +92,7 @@ def build_error(target: Target, failure: SSHFailure, *others: SSHFailure) -> Unr
         hint=failure.format_hint(target),
         log=SSHD_LOG if failure.cause in CAUSES_IN_SSHD_LOG else None,
         problems=[
-            to_problem(Hint(f"{other.cause}: {other.message}; ", other.format_hint(target)))
+            to_notice(Hint(f"{other.cause}: {other.message}; ", other.format_hint(target)))
             for other in others
         ],
     )

@@ -20,10 +20,10 @@ from metalk8s_expand.platform.messages import (
     Command,
     Hint,
     MessageList,
-    Problem,
+    Notice,
     build_command,
     label_with_node,
-    to_problem,
+    to_notice,
 )
 from metalk8s_expand.runs import unfinished
 from metalk8s_expand.runs.journal import record as journal_record
@@ -94,12 +94,12 @@ def read_unfinished(kube: Kube, declared: Collection[str]) -> UnfinishedByNode:
 
 def describe_unfinished(
     cluster: ClusterContext, works: UnfinishedByNode, now: float
-) -> list[Problem]:
+) -> list[Notice]:
     """Return a message about each node, which says whether a run is still working on it."""
     run = describe_current_run(cluster.kube, cluster.leases(), now) if works else None
     active = run if run and run["alive"] else None
 
-    def describe(work: Unfinished) -> Problem:
+    def describe(work: Unfinished) -> Notice:
         if isinstance(work, UnfinishedReboot):
             is_active = work.name in list_nodes_in_progress(active)
         else:
@@ -179,7 +179,7 @@ def render_current_run(
         messages.append(label_with_node("node-failed", name, f"FAILED: {reason}"))
     if not run["alive"] and not is_called_off:
         resume = Command(command) if command else "repeat its command"
-        messages.append(to_problem(Hint("to resume it: ", resume)))
+        messages.append(to_notice(Hint("to resume it: ", resume)))
     return MessageList(title, messages)
 
 

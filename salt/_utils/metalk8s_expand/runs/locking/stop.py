@@ -11,7 +11,7 @@ from typing import TypedDict
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import ConflictError, DeadlineError
 from metalk8s_expand.platform.kubernetes.client import AttemptLimit, LeaseClient, retry_on_conflict
-from metalk8s_expand.platform.messages import Hint, Problem, to_problem
+from metalk8s_expand.platform.messages import Hint, Notice, to_notice
 from metalk8s_expand.runs.locking import rules
 from metalk8s_expand.runs.locking.holder import HolderWatch, has_ended, is_alive
 from metalk8s_expand.runs.locking.lock import FOLLOW_HINT, STATUS_HINT
@@ -89,13 +89,13 @@ def _wait_for_release(leases: LeaseClient, lease: Lease, timeout_s: float, clock
     """Wait until the holder of ``lease`` releases it or dies, without relying on its clock."""
     watch = HolderWatch()
 
-    def find_problems() -> list[Problem]:
+    def find_problems() -> list[Notice]:
         current = rules.parse_lease(leases.get())
         if current is None or current.holder != lease.holder:
             return []
         if watch.is_gone(current, clock.monotonic()):
             return []
-        return [to_problem(f"it holds the lock: {current.description}")]
+        return [to_notice(f"it holds the lock: {current.description}")]
 
     wait = Wait(
         f"the run {lease.run} to stop",

@@ -25,7 +25,7 @@ from typing import Any
 from metalk8s_expand.platform.clock import Clock, collect_problems
 from metalk8s_expand.platform.console.formatting import format_duration
 from metalk8s_expand.platform.console.salt_output import adapt_text
-from metalk8s_expand.platform.messages import Message, Problem
+from metalk8s_expand.platform.messages import Message, Notice
 from metalk8s_expand.platform.salt_calls.terminal import is_salt_run
 from metalk8s_expand.platform.sanitize import escape_control_chars, sanitize
 from metalk8s_expand.runs.locking.holder import format_run_id
@@ -231,11 +231,11 @@ class WaitNotice:
             self._next_line_s += min(self._next_line_s, MAX_PAUSE_S)
 
     def watch(
-        self, find_problems: Callable[[], Sequence[Problem]]
-    ) -> Callable[[], Sequence[Problem]]:
+        self, find_problems: Callable[[], Sequence[Notice]]
+    ) -> Callable[[], Sequence[Notice]]:
         """Wrap a polled check, so that its problems are reported as the reason for the wait."""
 
-        def find_and_report() -> Sequence[Problem]:
+        def find_and_report() -> Sequence[Notice]:
             if problems := collect_problems(find_problems):
                 self.update(describe_problems(problems))
             return problems
@@ -243,7 +243,7 @@ class WaitNotice:
         return find_and_report
 
 
-def describe_problems(problems: Sequence[Problem]) -> str:
+def describe_problems(problems: Sequence[Notice]) -> str:
     """Describe a wait by the first of the problems that keep it from ending."""
     rest = f" (and {len(problems) - 1} more)" if len(problems) > 1 else ""
     return f"waiting: {sanitize(problems[0], MAX_PROBLEM_LENGTH)}{rest}"

@@ -14,10 +14,10 @@ from metalk8s_expand.platform.errors import StoppedError
 from metalk8s_expand.platform.messages import (
     GENERAL_CODE,
     Hint,
-    Problem,
-    ProblemData,
+    Notice,
+    NoticeData,
     load_hint,
-    load_problems,
+    load_notices,
 )
 from metalk8s_expand.runs.reports.report import (
     ANNOUNCEMENT_CODES,
@@ -114,8 +114,8 @@ class LoadedReport:
     phases: list[Span]
     before: ClusterStateData | None
     after: ClusterStateData | None
-    notes: list[Problem]
-    untested: list[Problem]
+    notes: list[Notice]
+    untested: list[Notice]
     # Each task with its nodes.
     follow_up: list[tuple[list[str], Hint]]
     losses: list[Loss]
@@ -156,7 +156,7 @@ def load_report(stored: Mapping[str, Any]) -> LoadedReport:
         before=cluster.get("before"),
         after=cluster.get("after"),
         notes=_load_notes(data),
-        untested=load_problems(data.get("untested", ()), data.get("untested_details")),
+        untested=load_notices(data.get("untested", ()), data.get("untested_details")),
         follow_up=[
             (task["nodes"], load_hint(task["message"], task.get("commands")))
             for task in data.get("follow_up", ())
@@ -194,10 +194,10 @@ def _migrate(stored: Mapping[str, Any]) -> dict[str, Any]:
     return data
 
 
-def _find_node(text: str) -> ProblemData:
+def _find_node(text: str) -> NoticeData:
     match = _NODE_PREFIX.match(text)
     message, node = (text[match.end() :], match["name"]) if match else (text, None)
-    return Problem(GENERAL_CODE, message, node).as_dict()
+    return Notice(GENERAL_CODE, message, node).as_dict()
 
 
 def _load_nodes(data: Mapping[str, Any], started: float) -> Iterator[LoadedNode]:
@@ -269,7 +269,7 @@ def _align_states(states: list[Span], step: Span) -> Iterator[Span]:
         start += state.elapsed * scale
 
 
-def _load_notes(data: Mapping[str, Any]) -> list[Problem]:
+def _load_notes(data: Mapping[str, Any]) -> list[Notice]:
     """Say why nodes were skipped. Omit the plan's announcements, and what is said elsewhere."""
     notes = [
         build_skip_note(node["name"], load_hint(node["skipped"], node.get("commands")))
@@ -278,7 +278,7 @@ def _load_notes(data: Mapping[str, Any]) -> list[Problem]:
     ]
     skips = {note.text for note in notes}
     tasks = {(task["code"], node) for task in data.get("follow_up", ()) for node in task["nodes"]}
-    for note in load_problems(data.get("notes", ()), data["note_details"]):
+    for note in load_notices(data.get("notes", ()), data["note_details"]):
         is_repeated = note.text in skips or (note.code, note.node) in tasks
         if not is_repeated and note.code not in ANNOUNCEMENT_CODES:
             notes.append(note)

@@ -21,8 +21,8 @@ from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels, 
 from metalk8s_expand.platform.messages import (
     Hint,
     Message,
-    Problem,
-    ProblemData,
+    Notice,
+    NoticeData,
     Text,
     serialize_commands,
     serialize_details,
@@ -102,7 +102,7 @@ class Report:
     ok: bool
     # The exit code of ``salt-run``.
     retcode: int = 0
-    notes: tuple[Problem, ...] = ()
+    notes: tuple[Notice, ...] = ()
     # The etcd snapshot taken before the first membership change.
     snapshot: Mapping[str, Any] | None = None
     # Why the run has failed, unless the error of a node says that.
@@ -122,14 +122,14 @@ class Report:
         }
 
 
-def add_note(report: dict[str, Any], note: Problem) -> None:
+def add_note(report: dict[str, Any], note: Notice) -> None:
     """Add a note to a report that is already in its JSON form."""
     report["notes"] = [*report["notes"], note.text]
     report["note_details"] = [*report.get("note_details", ()), note.as_dict()]
 
 
-def build_skip_note(node: str, reason: Text) -> Problem:
-    return Problem("node-skipped", Hint("was skipped: ", reason), node, prefix=f"{node} ")
+def build_skip_note(node: str, reason: Text) -> Notice:
+    return Notice("node-skipped", Hint("was skipped: ", reason), node, prefix=f"{node} ")
 
 
 class FollowUpData(TypedDict):
@@ -292,7 +292,7 @@ class ReportDetails(TypedDict, total=False):
     unrecovered_workloads: Sequence[Mapping[str, object]]
     # Those of an expansion. ``untested`` is what its final checks did not cover.
     untested: list[str]
-    untested_details: list[ProblemData]
+    untested_details: list[NoticeData]
     unchanged_nodes: list[str]
     planned_work: dict[str, list[str]]
     # How the Nodes differed from the declaration: ``path``, ``found``, ``wanted`` and ``nodes``.
@@ -354,7 +354,7 @@ class OperationResult:
     def with_details(self, details: ReportDetails) -> OperationResult:
         return replace(self, details={**self.details, **details})
 
-    def with_notes(self, *notes: Problem) -> OperationResult:
+    def with_notes(self, *notes: Notice) -> OperationResult:
         return replace(self, report=replace(self.report, notes=(*self.report.notes, *notes)))
 
     def with_failure(self, error: ExpandError) -> OperationResult:

@@ -23,7 +23,7 @@ from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.console.salt_output import adapt_result
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.files import replace_file
-from metalk8s_expand.platform.messages import Hint, Problem, build_command
+from metalk8s_expand.platform.messages import Hint, Notice, build_command
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.platform.sanitize import escape_control_chars, sanitize
 from metalk8s_expand.runs.locking import holder
@@ -84,7 +84,7 @@ def save_report(opts: Mapping[str, Any], report: dict[str, Any]) -> dict[str, An
         log.exception("run %s: the HTML report was not written", run_id)
         note = f"the HTML report was not written: {tracebacks.record(error)}"
         report["tracebacks"] += tracebacks.take()
-        add_note(report, Problem("html-report-not-written", escape_control_chars(note)))
+        add_note(report, Notice("html-report-not-written", escape_control_chars(note)))
     try:
         report["log"] = str(cache.save_report(opts, report))
     except Exception as error:
@@ -92,7 +92,7 @@ def save_report(opts: Mapping[str, Any], report: dict[str, Any]) -> dict[str, An
         report["log"] = None
         cause = f"{type(error).__name__}: {error}"
         note = f"the report was not written: {cause}; this output is its only copy"
-        add_note(report, Problem("report-not-written", escape_control_chars(note)))
+        add_note(report, Notice("report-not-written", escape_control_chars(note)))
     return report
 
 

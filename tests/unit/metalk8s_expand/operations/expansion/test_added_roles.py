@@ -11,7 +11,7 @@ from metalk8s_expand.cluster.nodes import cordon, manifest, roles
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.metalk8s import references, releases
 from metalk8s_expand.platform.errors import QuorumError
-from metalk8s_expand.platform.messages import to_problem
+from metalk8s_expand.platform.messages import to_notice
 from metalk8s_expand.runs.reports.report import PROXY_RESTART_CODE
 from tests.fakes.orchestrations import SUCCESS
 from tests.results import read_deployment
@@ -317,7 +317,7 @@ def test_ingress_forgets_a_master_that_fails_its_verification(cluster, patches):
     declare(cluster, "node", "master")
 
     with mock.patch.object(
-        verification, "find_api_server_problems", return_value=[to_problem("down")]
+        verification, "find_api_server_problems", return_value=[to_notice("down")]
     ):
         assert add_roles(cluster)["retcode"] == 8
 

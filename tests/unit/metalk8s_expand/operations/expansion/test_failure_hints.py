@@ -9,7 +9,7 @@ import pytest
 from metalk8s_expand.deployments.metalk8s.deployment import TRAITS
 from metalk8s_expand.operations.expansion.failure_hints import explain_failure
 from metalk8s_expand.platform.errors import DeployError
-from metalk8s_expand.platform.messages import Hint, to_problem
+from metalk8s_expand.platform.messages import Hint, to_notice
 from metalk8s_expand.platform.salt import orchestration_result
 
 
@@ -106,16 +106,16 @@ def test_unknown_cause_gets_no_specific_advice(result: object) -> None:
 
 def test_hint_of_our_own_state_is_printed_once() -> None:
     error = DeployError(
-        "cannot import", problems=[to_problem("/var is full")], hint="free space: df"
+        "cannot import", problems=[to_notice("/var is full")], hint="free space: df"
     )
     result = orchestrate(failed(str(error), error=error.as_dict()))
     problem = "state 'Deploy': cannot import: /var is full"
     assert explain_failure(result, "w-1", "7", TRAITS.failure_rules) == (
-        [to_problem(problem)],
+        [to_notice(problem)],
         Hint("free space: df"),
     )
     # Other callers have no place for a hint but the message.
-    assert orchestration_result.find_problems(result) == [to_problem(f"{problem}; free space: df")]
+    assert orchestration_result.find_problems(result) == [to_notice(f"{problem}; free space: df")]
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,7 @@ from metalk8s_expand.operations.expansion.steps import add_prepare_step
 from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.platform.console.text import render_text
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.messages import build_command, serialize_texts, to_problem
+from metalk8s_expand.platform.messages import build_command, serialize_texts, to_notice
 
 ALL = ["check_ssh", "preflight", "register", "deploy", "verify", "uncordon"]
 DEPLOYED_AGAIN = ["check_ssh", "preflight", "deploy", "verify"]
@@ -71,7 +71,7 @@ def declared(nodes: dict[str, NodeSpec] = DECLARED, **more: Any) -> Settings:
 
 HEALTHY, ILL = (
     NodeDiagnosis(),
-    NodeDiagnosis((to_problem("Pod kube-system/etcd-w-1 does not exist"),)),
+    NodeDiagnosis((to_notice("Pod kube-system/etcd-w-1 does not exist"),)),
 )
 
 
@@ -204,7 +204,7 @@ def test_problems_of_a_node_are_shown_and_do_not_change_the_digest() -> None:
     observed = {"w-1": ready(W)}
     first = build_plan(declared(), observed, ["w-1"], {"w-1": ILL})
     other = NodeDiagnosis(
-        (to_problem("the API server at 192.0.2.1:6443 does not answer: timed out"),)
+        (to_notice("the API server at 192.0.2.1:6443 does not answer: timed out"),)
     )
     second = build_plan(declared(), observed, ["w-1"], {"w-1": other})
     assert first.workers[0].problems == ILL.problems

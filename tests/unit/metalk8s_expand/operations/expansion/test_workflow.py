@@ -25,4 +25,4 @@ def test_unknown_facts_are_one_note_for_each_check() -> None:
 def test_warnings_are_notes_and_errors_are_not() -> None:
     warning = Finding("w-1", "fsync", "20 ms", "10 ms", "use a faster disk", Severity.WARNING)
     error = Finding("w-2", "cpus", "1", "2", "add one", Severity.ERROR)
-    assert list_host_warnings(PreflightResult(findings=(warning, error))) == [warning.as_problem]
+    assert list_host_warnings(PreflightResult(findings=(warning, error))) == [warning.as_notice]

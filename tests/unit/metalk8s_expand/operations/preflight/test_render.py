@@ -5,7 +5,7 @@ from metalk8s_expand.operations.preflight.findings import Finding, PreflightResu
 from metalk8s_expand.operations.preflight.render import render_preflight
 from metalk8s_expand.platform.console.text import DEFAULT_WIDTH, MAX_HEIGHT, render_text
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.messages import to_problem
+from metalk8s_expand.platform.messages import to_notice
 
 
 def finding(node, check="ports", severity="error", found="in use"):
@@ -39,7 +39,7 @@ def test_unreachable_fleet_is_one_entry_with_its_problems_and_next_step():
     errors = {
         f"w-{number}": UnreachableError(
             f"192.0.2.{number % 200} asks for a password",
-            problems=[to_problem("python3 is missing")],
+            problems=[to_notice("python3 is missing")],
             hint=f"repair w-{number}",
         )
         for number in range(1, 301)

@@ -8,11 +8,11 @@ from hypothesis import strategies as st
 
 from metalk8s_expand.platform.console.formatting import format_names
 from metalk8s_expand.platform.console.messages import MAX_UNGROUPED, group_messages, group_rows
-from metalk8s_expand.platform.messages import Problem, describe_node, label_with_node, to_problem
+from metalk8s_expand.platform.messages import Notice, describe_node, label_with_node, to_notice
 
 
 def about(name, message):
-    return Problem("unreachable", message, name, prefix=f"node {name}: ")
+    return Notice("unreachable", message, name, prefix=f"node {name}: ")
 
 
 def expand_ranges(text):
@@ -66,7 +66,7 @@ def test_equal_rows_are_merged_only_for_many_nodes():
         ([about("x", "is off"), about("y", "is full")], ["node x: is off", "node y: is full"]),
         ([about("x", "is off")] * 2, ["node x: is off"]),
         ([about("x", "disk 1"), about("x", "disk 2")], ["node x: disk 1 (and 1 more like it)"]),
-        ([to_problem(f"node {name}: off") for name in "xy"], ["node x: off", "node y: off"]),
+        ([to_notice(f"node {name}: off") for name in "xy"], ["node x: off", "node y: off"]),
         ([label_with_node("c", name, "ok") for name in "xyz"], ["x, y (2 nodes): ok", "z: ok"]),
     ],
 )

@@ -110,7 +110,7 @@ def test_path_or_command_stays_on_one_line(copied):
         render_error(DeployError("m", log=text)),
         *(
             render_error(DeployError("m", problems=problems))
-            for problems in ([error.as_problem], similar, [invalid])
+            for problems in ([error.as_notice], similar, [invalid])
         ),
         render_stored_report(NodeReport("w-1"), *similar),
         render_stored_report(NodeReport("w-1", error=error.as_dict())),

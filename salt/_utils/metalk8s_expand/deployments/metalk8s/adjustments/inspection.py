@@ -27,7 +27,7 @@ from metalk8s_expand.deployments.metalk8s.adjustments.known_states import REGIST
 from metalk8s_expand.deployments.metalk8s.adjustments.state_calls import States, list_declarations
 from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
-from metalk8s_expand.platform.messages import Command, Hint, Problem, to_problem
+from metalk8s_expand.platform.messages import Command, Hint, Notice, to_notice
 from metalk8s_expand.platform.salt import saltenv
 from metalk8s_expand.platform.salt.file_server import FileServer
 from metalk8s_expand.platform.salt.sls_renderer import SlsRenderer, open_renderer
@@ -113,7 +113,7 @@ def plan_adjustments(
                 " Correct that, or let MetalK8s add a voter, which can cost etcd its quorum if it"
                 f" does not start: set {PILLAR}:adjust_deployment to false"
             )
-            blockers[node.name] = Problem("inspection-failed", message, node.name)
+            blockers[node.name] = Notice("inspection-failed", message, node.name)
         else:
             preparation = inspection.preparation
             if preparation:
@@ -332,7 +332,7 @@ def _can_prepare(files: FileServer, node: NodeSpec) -> bool:
 
 def _build_warnings(
     inspections: Mapping[str, Inspection], adjustments: Mapping[str, Adjustments], voter_count: int
-) -> list[Problem]:
+) -> list[Notice]:
     """Return a warning for each disruption by MetalK8s's deployment that cannot be avoided."""
     voter_risk = "etcd tolerates one failure less until each member has started"
     if voter_count == 1:
@@ -359,7 +359,7 @@ def _build_warnings(
                 f"MetalK8s's deployment of {format_first_names(names)} {disruption}. This is not"
                 f" avoided because {inspections[names[0]].reason}"
             )
-            warnings.append(to_problem(message))
+            warnings.append(to_notice(message))
     early_restarts = [
         name
         for name in adjustments
@@ -371,5 +371,5 @@ def _build_warnings(
             " node is cordoned until it is verified; after the run, on the bootstrap node: ",
             Command("kubectl --namespace kube-system rollout restart deployment coredns"),
         )
-        warnings.append(Problem("coredns-restarts-early", advice))
+        warnings.append(Notice("coredns-restarts-early", advice))
     return warnings

@@ -14,7 +14,7 @@ from typing import IO, TypedDict
 
 from metalk8s_expand.deployments.standalone import minion_script
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
-from metalk8s_expand.platform.messages import Command, Hint, to_problem
+from metalk8s_expand.platform.messages import Command, Hint, to_notice
 
 log = logging.getLogger(__name__)
 
@@ -141,7 +141,7 @@ def import_images(images: Sequence[Image]) -> list[str]:
         if error:
             references_by_error.setdefault(str(error), []).append(image["reference"])
     problems = [
-        to_problem(f"{', '.join(names)}: {message}")
+        to_notice(f"{', '.join(names)}: {message}")
         for message, names in references_by_error.items()
     ]
     if problems:

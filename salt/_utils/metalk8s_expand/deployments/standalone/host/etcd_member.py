@@ -40,7 +40,7 @@ from metalk8s_expand.platform.errors import (
     QuorumError,
     UnreachableError,
 )
-from metalk8s_expand.platform.messages import Hint, to_problem
+from metalk8s_expand.platform.messages import Hint, to_notice
 from metalk8s_expand.platform.parsing import addresses
 
 log = logging.getLogger(__name__)
@@ -196,7 +196,7 @@ def promote_learner(
     def try_promote_once() -> bool | Pending:
         nonlocal was_voter
         if monitor and monitor.poll():
-            return Pending((to_problem("it is starting"),))
+            return Pending((to_notice("it is starting"),))
         result = _try_promote(etcd, files, desired)
         if isinstance(result, Pending):
             was_voter = False
@@ -357,7 +357,7 @@ def _stop_local_etcd(files: MemberFiles, desired: DesiredMember, clock: Clock) -
         log=LOG_LOCATION,
         code="etcd-stop-timeout",
     )
-    still_open = to_problem("its peer port is still open")
+    still_open = to_notice("its peer port is still open")
     wait_until(wait, lambda: [still_open] if files.is_listening() else [], clock)
 
 

@@ -22,7 +22,7 @@ from metalk8s_expand.platform.clock import Clock, Pending, Wait, poll_until
 from metalk8s_expand.platform.errors import ConflictError, DeployError, SettingsError
 from metalk8s_expand.platform.files import replace_file
 from metalk8s_expand.platform.kubernetes.objects import LEASE_NAME, LEASE_NAMESPACE
-from metalk8s_expand.platform.messages import Command, Hint, build_command, to_problem
+from metalk8s_expand.platform.messages import Command, Hint, build_command, to_notice
 from metalk8s_expand.runs.locking.rules import LockLostError
 
 log = logging.getLogger(__name__)
@@ -109,7 +109,7 @@ def lock_parent_directory(path: Path) -> Iterator[None]:
         try:
             fcntl.flock(directory_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            return Pending((to_problem("it still holds the lock"),))
+            return Pending((to_notice("it still holds the lock"),))
         return True
 
     wait = Wait(

@@ -20,7 +20,7 @@ from metalk8s_expand.cluster.nodes.pod_routes import FLANNEL_PREFIX
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_annotations
-from metalk8s_expand.platform.messages import Command, Hint, Problem, describe_node, to_problem
+from metalk8s_expand.platform.messages import Command, Hint, Notice, describe_node, to_notice
 from metalk8s_expand.platform.parsing.addresses import join_host_port
 from metalk8s_expand.platform.remote.reset.host import Host
 from metalk8s_expand.platform.remote.reset.network import BRIDGE
@@ -94,13 +94,13 @@ def wait_until_ready(
     the capacity before it reports Ready, so static Pods are safe to start after this wait.
     """
 
-    def find_problems() -> list[Problem]:
+    def find_problems() -> list[Notice]:
         node_obj = read(name)
         if node_obj is None:
             return [describe_node("node-not-registered", name, "is not registered")]
         return health.find_ready_problems(node_obj)
 
-    def choose_hint(problems: Sequence[Problem]) -> Hint:
+    def choose_hint(problems: Sequence[Notice]) -> Hint:
         if problems[0].node:
             command = Command("journalctl --unit kubelet --lines 30")
             return Hint(f"to see why, run as root on {name}: ", command)
@@ -161,7 +161,7 @@ def remove_stale_pod_network(
             "the Pod network of an earlier cluster could not be removed from the host",
             code="stale-pod-network",
             node=name,
-            problems=[to_problem(failure) for failure in host.failed],
+            problems=[to_notice(failure) for failure in host.failed],
             hint=f"reboot {name}, which removes the old interfaces, routes and rules",
         )
     return {"removed": host.changes} if host.changes else {}
@@ -181,10 +181,10 @@ def _wait_for_pod_cidr(name: str, clock: Clock, read: ReadNode) -> NodeObject:
     """Return the Node, once the controller manager has assigned its podCIDR."""
     node_obj: NodeObject = {}
 
-    def find_problems() -> list[Problem]:
+    def find_problems() -> list[Notice]:
         nonlocal node_obj
         node_obj = read(name) or {}
-        return [] if get_pod_cidr(node_obj) else [to_problem(f"Node {name} has no podCIDR")]
+        return [] if get_pod_cidr(node_obj) else [to_notice(f"Node {name} has no podCIDR")]
 
     wait = Wait(
         "the Node to be assigned a Pod network",

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from metalk8s_expand.platform.errors import DeployError
-from metalk8s_expand.platform.messages import to_problem
+from metalk8s_expand.platform.messages import to_notice
 
 # When a new cluster is bootstrapped, this file is written only after all secrets exist.
 API_SERVER_MANIFEST = "/etc/kubernetes/manifests/kube-apiserver.yaml"
@@ -43,7 +43,7 @@ def ensure_none_lost(dependents: Mapping[str, str], manifest: str = API_SERVER_M
         if not evidence or (path.is_file() and path.stat().st_size):
             continue
         state = "empty" if path.exists() else "missing"
-        problems.append(to_problem(f"{secret} is {state}, but {evidence[0]} exists"))
+        problems.append(to_notice(f"{secret} is {state}, but {evidence[0]} exists"))
     if problems:
         raise DeployError(
             "secrets of the cluster are lost; new ones would break it, so none were generated",

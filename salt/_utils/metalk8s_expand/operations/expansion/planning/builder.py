@@ -29,7 +29,7 @@ from metalk8s_expand.operations.registration.blockers import (
     find_blocker,
 )
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject
-from metalk8s_expand.platform.messages import Hint, Problem, build_command, label_with_node
+from metalk8s_expand.platform.messages import Hint, Notice, build_command, label_with_node
 from metalk8s_expand.runs.steps import StepName, select_steps
 
 
@@ -149,7 +149,7 @@ class NewHosts:
     # The hosts that an earlier run has begun to prepare.
     recorded: Collection[str]
 
-    def list_warnings(self, node_plans: Iterable[NodePlan]) -> list[Problem]:
+    def list_warnings(self, node_plans: Iterable[NodePlan]) -> list[Notice]:
         return [
             _describe_unchecked_host(each.name)
             for each in node_plans
@@ -180,7 +180,7 @@ def inspect_new_hosts(
     return NewHosts(gaps, records.keys())
 
 
-def _describe_unchecked_host(name: str) -> Problem:
+def _describe_unchecked_host(name: str) -> Notice:
     message = Hint(
         "this run cannot prepare it again, and deploy_node skips its own checks of a host that has"
         " a minion; to get those checks, first run: ",

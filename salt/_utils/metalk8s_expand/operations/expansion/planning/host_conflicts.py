@@ -15,7 +15,7 @@ from metalk8s_expand.operations.expansion.planning.repair_rules import KUBELET_K
 from metalk8s_expand.operations.preflight.hosts import find_missing_files
 from metalk8s_expand.operations.registration.blockers import format_replacement
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_name
-from metalk8s_expand.platform.messages import Hint, Problem, build_command, to_problem
+from metalk8s_expand.platform.messages import Hint, Notice, build_command, to_notice
 from metalk8s_expand.runs.journal.record import JournalRecord
 
 # Skipping this preflight check also lets the plan accept the address of an existing Node.
@@ -24,7 +24,7 @@ ADDRESS_CHECK = "address"
 
 def find_unwiped_hosts(
     record: JournalRecord | None, nodes: Sequence[NodeSpec]
-) -> dict[str, Problem]:
+) -> dict[str, Notice]:
     """Reject each node whose previous host can still run a kubelet under its name."""
     blockers = {}
     for node in nodes:
@@ -35,13 +35,13 @@ def find_unwiped_hosts(
                 " first: ",
                 format_replacement(node),
             )
-            blockers[node.name] = to_problem(message)
+            blockers[node.name] = to_notice(message)
     return blockers
 
 
 def find_voter_conflicts(
     cluster: ClusterContext, new_nodes: Sequence[NodeSpec], members: Sequence[Member]
-) -> dict[str, Problem]:
+) -> dict[str, Notice]:
     """Reject each node that would seem to own the voter of another node, or of an earlier host."""
     voters = [member for member in members if member.name and not member.learner]
     blockers = {}
@@ -57,10 +57,10 @@ def find_voter_conflicts(
                 # Without the old Node, only the new entry tells how to reach the host.
                 replacement = build_command("replace_node", voter.name, new=node.name)
                 message = Hint(message, "; or replace it: ", replacement)
-            blockers[node.name] = to_problem(message)
+            blockers[node.name] = to_notice(message)
         elif voter and not voter.responds and not _can_adopt_voter(cluster, node):
             cause = f"etcd still has the dead member {voter.display_name}; remove it first: "
-            blockers[node.name] = to_problem(Hint(cause, node.replace_commands()))
+            blockers[node.name] = to_notice(Hint(cause, node.replace_commands()))
     return blockers
 
 
@@ -75,7 +75,7 @@ def find_address_conflicts(
     settings: Settings,
     new_nodes: Sequence[NodeSpec],
     existing_nodes: Iterable[NodeObject],
-) -> dict[str, Problem]:
+) -> dict[str, Notice]:
     """Return an error message, by node name, for each new node whose IP another Node already has.
 
     This may connect to the host over SSH, to tell whether it has been reinstalled.
@@ -101,5 +101,5 @@ def find_address_conflicts(
         missing_files = responses.get(name)
         is_blank = bool(missing_files) if isinstance(missing_files, list) else None
         conflict = presence.explain_conflict(settings.nodes[name], owner, is_blank)
-        blockers[name] = to_problem(conflict)
+        blockers[name] = to_notice(conflict)
     return blockers

@@ -39,12 +39,12 @@ from metalk8s_expand.platform.kubernetes.objects import NodeObject
 from metalk8s_expand.platform.messages import (
     Command,
     Hint,
-    Problem,
+    Notice,
     Text,
     build_command,
     join_hints,
     label_with_node,
-    to_problem,
+    to_notice,
 )
 from metalk8s_expand.platform.salt import orchestration_result
 from metalk8s_expand.platform.salt.blackout import BLACKOUT_CODE, advise_on_blackout
@@ -143,7 +143,7 @@ def diagnose_nodes(
         hint: Text | None = None
         if isinstance(host, UnreachableError):
             if problems:
-                problems.append(to_problem(f"its host is unreachable over SSH: {host.message}"))
+                problems.append(to_notice(f"its host is unreachable over SSH: {host.message}"))
                 hint = advise_on_unreachable_host(node, host.hint)
         elif host is not None:
             traits = get_installer(cluster, node).traits
@@ -156,7 +156,7 @@ def diagnose_nodes(
         reconnect_reason = silent_minions.get(node.name)
         if reconnect_reason is Silence.BLACKOUT:
             # A restart would not end it, and it may be deliberate.
-            problems.append(Problem(BLACKOUT_CODE, Silence.BLACKOUT.value, node.name))
+            problems.append(Notice(BLACKOUT_CODE, Silence.BLACKOUT.value, node.name))
             reconnect_reason, hint = None, hint or advise_on_blackout([node.name])
         return NodeDiagnosis(
             problems=tuple(problems),
@@ -173,7 +173,7 @@ def find_interrupted_upgrades(
     snapshot: ClusterSnapshot,
     nodes: Sequence[NodeSpec],
     conditions: Mapping[str, NodeDiagnosis],
-) -> dict[str, Problem]:
+) -> dict[str, Notice]:
     """Return an error message, by node name, for each node whose upgrade was interrupted.
 
     Only nodes that the run would deploy, or that a deployment has left cordoned, are examined.
@@ -209,7 +209,7 @@ def check_ca_minion(
         "cannot reach the CA minion, which signs the certificates of new nodes, so nothing was"
         " started",
         code="ca-minion-unreachable",
-        problems=[to_problem(Hint(f"minion {ca_minion}: ", reason)) for reason in reasons.values()],
+        problems=[to_notice(Hint(f"minion {ca_minion}: ", reason)) for reason in reasons.values()],
         hint=hint,
     )
 
@@ -225,7 +225,7 @@ def add_silent_minions(cluster: ClusterContext, snapshot: ClusterSnapshot, plan:
         )
         return replace(plan, silent_minions=find_unreachable_minions(minions, others))
     except ExpandError as error:
-        warning = to_problem(f"cannot check whether all minions respond: {error.message}")
+        warning = to_notice(f"cannot check whether all minions respond: {error.message}")
         return replace(plan, warnings=(*plan.warnings, warning))
 
 
@@ -245,7 +245,7 @@ def describe_unresponsive_minions(
     settings: Settings,
     plan: Plan,
     replaced: str,
-) -> list[Problem]:
+) -> list[Notice]:
     if not _reaches_all_minions(plan):
         return []
     reasons = plan.silent_minions
@@ -275,16 +275,16 @@ def describe_unresponsive_minions(
         advice.append(Hint("stop trusting the prepared hosts: ", build_command("prepare", hosts)))
     names = format_first_names(unresponsive)
     message = join_hints([f"these minions do not respond, {impact}: {names}", *advice])
-    return [*warnings, to_problem(message)]
+    return [*warnings, to_notice(message)]
 
 
 def _list_hints(
     settings: Settings, unresponsive: Sequence[str], observed: Mapping[str, NodeObject]
-) -> list[Text | Problem]:
+) -> list[Text | Notice]:
     """Return hints for the operator on how to reconnect or remove each unresponsive minion."""
     terminating = {name for name in unresponsive if termination.is_terminating(observed.get(name))}
     active = [name for name in unresponsive if name not in terminating]
-    hints: list[Text | Problem] = list(format_minion_hints(settings.nodes, active))
+    hints: list[Text | Notice] = list(format_minion_hints(settings.nodes, active))
     for name in unresponsive[:MAX_MINIONS_PER_HINT]:
         if name in terminating:
             hints.append(termination.explain(observed[name], settings.nodes.get(name)))

@@ -17,7 +17,7 @@ from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.objects import get_labels, get_name
-from metalk8s_expand.platform.messages import Hint, Problem, build_command, label_with_node
+from metalk8s_expand.platform.messages import Hint, Notice, build_command, label_with_node
 from metalk8s_expand.runs import unfinished
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import JournalRecord
@@ -44,8 +44,8 @@ def add_pending_work(
         if outdated := _find_outdated_proxies(cluster, snapshot, plan) - {snapshot.removed}:
             work[UPDATE_PROXIES] = sorted(outdated)
     except UnreachableError as error:
-        message = Hint("cannot read the API proxies: ", error.as_problem)
-        warnings.append(Problem("api-proxies-unknown", message))
+        message = Hint("cannot read the API proxies: ", error.as_notice)
+        warnings.append(Notice("api-proxies-unknown", message))
     proxies = sorted(_find_affected_proxies(snapshot, plan).union(work.get(UPDATE_PROXIES, ())))
     warnings += _describe_redeployed_proxies(cluster, plan)
     if restarts := _find_proxy_restarts(cluster, snapshot, plan, proxies):
@@ -80,7 +80,7 @@ def _find_recorded_work(
 
 def _describe_undone_removals(
     kept: Collection[str], removals: unfinished.UnfinishedByNode
-) -> Iterator[Problem]:
+) -> Iterator[Notice]:
     for name, removal in removals.items():
         is_replacement = removal.successor == name and removal.node_obj is None
         if name in kept and not is_replacement:
@@ -88,7 +88,7 @@ def _describe_undone_removals(
             yield label_with_node("removal-undone", name, message)
 
 
-def _describe_abandoned_learners(settings: Settings, peer_urls: Mapping[str, str]) -> list[Problem]:
+def _describe_abandoned_learners(settings: Settings, peer_urls: Mapping[str, str]) -> list[Notice]:
     message = "its etcd learner is no longer declared, so it must not become a voter"
     return [
         label_with_node("learner-abandoned", name, message)
@@ -117,7 +117,7 @@ def _find_blocking_learners(
 
 def _describe_unfinished_roles(
     snapshot: ClusterSnapshot, record: JournalRecord, plan: Plan, leaving: Collection[str]
-) -> list[Problem]:
+) -> list[Notice]:
     """Warn about half-added roles outside the plan, because deployments trust their labels."""
     warnings = []
     for name in sorted(record.nodes.keys() - {node.name for node in plan.nodes}):
@@ -171,7 +171,7 @@ def _find_affected_proxies(snapshot: ClusterSnapshot, plan: Plan) -> set[str]:
     }
 
 
-def _describe_redeployed_proxies(cluster: ClusterContext, plan: Plan) -> list[Problem]:
+def _describe_redeployed_proxies(cluster: ClusterContext, plan: Plan) -> list[Notice]:
     names = [
         each.name
         for each in plan.nodes
@@ -186,7 +186,7 @@ def _describe_redeployed_proxies(cluster: ClusterContext, plan: Plan) -> list[Pr
         " masters differs from that of the node's last deployment. The node then briefly loses API"
         " access"
     )
-    return [Problem(PROXY_RESTART_CODE, message)]
+    return [Notice(PROXY_RESTART_CODE, message)]
 
 
 def _find_proxy_restarts(
@@ -204,7 +204,7 @@ def _find_proxy_restarts(
         return {}
 
 
-def _describe_proxy_restarts(reasons: Mapping[str, str]) -> Iterator[Problem]:
+def _describe_proxy_restarts(reasons: Mapping[str, str]) -> Iterator[Notice]:
     names_by_reason: dict[str, list[str]] = {}
     for name, reason in reasons.items():
         names_by_reason.setdefault(reason, []).append(name)
@@ -214,4 +214,4 @@ def _describe_proxy_restarts(reasons: Mapping[str, str]) -> Iterator[Problem]:
             " restarts instead, so its node briefly loses API access, and controllers may elect a"
             " new leader"
         )
-        yield Problem(PROXY_RESTART_CODE, message)
+        yield Notice(PROXY_RESTART_CODE, message)

@@ -37,14 +37,14 @@ from metalk8s_expand.platform.kubernetes.objects import PodObject, get_uid
 from metalk8s_expand.platform.messages import (
     Command,
     Hint,
-    Problem,
-    ProblemData,
+    Notice,
+    NoticeData,
     Text,
     build_command,
     serialize_commands,
     serialize_details,
     serialize_texts,
-    to_problem,
+    to_notice,
 )
 from metalk8s_expand.runs.options import DRAIN_TIMEOUT_S
 from metalk8s_expand.runs.plans import (
@@ -188,7 +188,7 @@ class PreviewData(PlanData, total=False):
     accept_loss: str | None
     drain_timeout_s: float
     warnings: list[str]
-    warning_details: list[ProblemData]
+    warning_details: list[NoticeData]
     # The result of the host checks, if they were run.
     preflight: PreflightData
     # The first error that would stop ``expand`` from starting.
@@ -219,11 +219,11 @@ class NodePlan:
     # What their eviction would lose, whether or not the operator accepts that.
     losses: Sequence[Loss] = ()
     # Why the run cannot add or repair the node, if that is the case. The node is then rejected.
-    blocker: Problem | None = None
+    blocker: Notice | None = None
     # The preflight checks to skip on this node.
     skipped_checks: tuple[str, ...] = ()
     # The health problems of a deployed node. Their wording may vary between two plans.
-    problems: tuple[Problem, ...] = ()
+    problems: tuple[Notice, ...] = ()
     # Whether the Node exists, and whether a kubelet has ever reported its status.
     is_registered: bool = False
     is_deployed: bool = False
@@ -319,7 +319,7 @@ class NodePlan:
             if f"metadata.labels[{format_label_key(role)}]" in changed_paths
         ]
 
-    def reject(self, blocker: Text | Problem | None, is_misdeclared: bool = False) -> NodePlan:
+    def reject(self, blocker: Text | Notice | None, is_misdeclared: bool = False) -> NodePlan:
         """Return a copy without steps if there is a blocker. The first blocker is kept."""
         if blocker is None or self.blocker is not None:
             return self
@@ -328,7 +328,7 @@ class NodePlan:
             steps=(),
             prepares_ahead=False,
             traits=Traits(),
-            blocker=to_problem(blocker),
+            blocker=to_notice(blocker),
             is_misdeclared=is_misdeclared,
         )
 
@@ -380,7 +380,7 @@ class Plan(BasePlan):
     # meant for new ones, so only the command's argument does.
     overlaps_working_nodes: bool = False
     # Explains why ``max_parallel`` was lowered, and how to avoid that.
-    capacity_warning: Problem | None = None
+    capacity_warning: Notice | None = None
     # Unchanged nodes whose last deployment failed after the node was already working: job IDs by
     # node name.
     late_failures: Mapping[str, str] = field(default_factory=dict)
@@ -412,7 +412,7 @@ class Plan(BasePlan):
     consent: Consent = field(default_factory=Consent)
     drain_timeout_s: float = DRAIN_TIMEOUT_S
     # Risks that the run cannot avoid. They are also printed when it starts.
-    warnings: tuple[Problem, ...] = ()
+    warnings: tuple[Notice, ...] = ()
     # The command that prints this plan.
     preview_command: Command = field(default=build_command("plan"), compare=False)
     kind: ClassVar[str] = "plan"
@@ -729,7 +729,7 @@ class ExpansionPreview:
     saved: PreviewData
     # The first error that would stop the run from starting.
     error: ExpandError | None
-    warnings: Sequence[Problem]
+    warnings: Sequence[Notice]
     hosts: PreflightResult
     has_checked_hosts: bool
 

@@ -50,7 +50,7 @@ from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import raise_if_error
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_name
-from metalk8s_expand.platform.messages import Hint, Problem, Text, build_command, to_problem
+from metalk8s_expand.platform.messages import Hint, Notice, Text, build_command, to_notice
 from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import JournalRecord, Redeployment
@@ -171,7 +171,7 @@ class _Stages:
 
     def find_blockers(
         self, active: Sequence[NodeSpec], conditions: Mapping[str, NodeDiagnosis]
-    ) -> dict[str, Problem]:
+    ) -> dict[str, Notice]:
         """Return why nodes must be rejected. ``conditions`` has the deployed ones."""
         cluster, snapshot = self.cluster, self.snapshot
         deployed = [node for node in active if node.name in conditions]
@@ -199,7 +199,7 @@ class _Stages:
 
     def plan_deployments(
         self, drafts: Sequence[NodePlan], undeclared: Collection[str]
-    ) -> tuple[tuple[NodePlan, ...], list[Problem]]:
+    ) -> tuple[tuple[NodePlan, ...], list[Notice]]:
         """Decide whether and how each node can be deployed. Return their plans and warnings."""
         cluster, snapshot, settings = self.cluster, self.snapshot, self.settings
         changing = [each.node for each in drafts if each.changes_node]
@@ -209,7 +209,7 @@ class _Stages:
             for each in drafts
             if each.has_step(StepName.DEPLOY) and each.name not in mismatched
         ]
-        misdeclared: dict[str, Text | Problem] = {
+        misdeclared: dict[str, Text | Notice] = {
             **find_role_blockers(cluster.files, changing),
             **cluster_checks.find_saltenv_blockers(cluster.files, deploying),
         }
@@ -239,8 +239,8 @@ class _Stages:
 
     def _plan_adjustments(self, nodes: Sequence[NodeSpec]) -> AdjustmentPlan:
         adjustments: dict[str, Adjustments] = {}
-        blockers: dict[str, Problem] = {}
-        warnings: list[Problem] = []
+        blockers: dict[str, Notice] = {}
+        warnings: list[Notice] = []
         members = self.snapshot.members or ()
         for installer, group in group_by_installer(self.cluster, nodes).items():
             planned = installer.plan_adjustments(self.cluster, self.settings, group, members)
@@ -307,17 +307,17 @@ def _is_redeployed(entry: Redeployment, node_obj: NodeObject, condition: NodeDia
     return is_intact and entry.is_started and (entry.is_verified or is_cordoned_by_us(node_obj))
 
 
-def _describe_redeployed(names: Sequence[str]) -> list[Problem]:
+def _describe_redeployed(names: Sequence[str]) -> list[Notice]:
     message = (
         f"an unfinished run of this request has already deployed {format_first_names(names)}"
         " again, so that is not repeated"
     )
-    return [to_problem(message)] if names else []
+    return [to_notice(message)] if names else []
 
 
 def _describe_undeclared_logins(
     nodes: Iterable[NodeSpec], plan: Plan, node_objects: Mapping[str, NodeObject]
-) -> list[Problem]:
+) -> list[Notice]:
     deploying = plan.deploying
     names = [
         node.name
@@ -331,10 +331,10 @@ def _describe_undeclared_logins(
         " stay for MetalK8s, but expand logs in without them; copy them from: ",
         build_command("declare"),
     )
-    return [Problem("ssh-settings-undeclared", message)]
+    return [Notice("ssh-settings-undeclared", message)]
 
 
-def _list_pod_network_warnings(cluster: ClusterContext, plan: Plan) -> list[Problem]:
+def _list_pod_network_warnings(cluster: ClusterContext, plan: Plan) -> list[Notice]:
     """Warn if the Pod network's monitor slows the run down, or should be reporting but is not."""
     monitored = [node_plan for node_plan in plan.nodes if node_plan.traits.network_monitor]
     versions = {node_plan.node.version for node_plan in monitored}
@@ -349,13 +349,13 @@ def _list_pod_network_warnings(cluster: ClusterContext, plan: Plan) -> list[Prob
             "fewer nodes are deployed at once until the cluster has grown, because MetalK8s would"
             " count the unfinished nodes as unreachable"
         )
-        return [to_problem(warning)]
+        return [to_notice(warning)]
     if network is None and has_monitor:
         warning = (
             "cannot verify that the new nodes reach the existing Pods: no Node reports"
             f" {ANY_CONDITION}; check {monitored[0].traits.network_monitor}"
         )
-        return [to_problem(warning)]
+        return [to_notice(warning)]
     return []
 
 
@@ -373,7 +373,7 @@ def limit_to_master_capacity(cluster: ClusterContext, plan: Plan, names: Collect
         limit.hint,
     )
     log.debug("%s", warning)
-    return replace(plan, capacity_warning=to_problem(warning))
+    return replace(plan, capacity_warning=to_notice(warning))
 
 
 def _find_late_failures(

@@ -37,7 +37,7 @@ from metalk8s_expand.operations.preflight import hosts as preflight_hosts
 from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.messages import Problem
+from metalk8s_expand.platform.messages import Notice
 from metalk8s_expand.runs import approvals, unfinished
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.reader import describe_unfinished, read_journal
@@ -49,8 +49,8 @@ class CheckedPlan(NamedTuple):
     plan: Plan
     # The results of ``select_nodes``.
     names: tuple[str, ...] | None
-    skipped: dict[str, Problem]
-    warnings: list[Problem]
+    skipped: dict[str, Notice]
+    warnings: list[Notice]
 
 
 def plan_and_check(
@@ -157,7 +157,7 @@ def select_nodes(
     settings: Settings,
     request: ExpandRequest,
     refuse: Refuse,
-) -> tuple[tuple[str, ...] | None, dict[str, Problem]]:
+) -> tuple[tuple[str, ...] | None, dict[str, Notice]]:
     """Return the nodes to work on (None for all), and why other selected ones are skipped.
 
     Only its exact name selects a node that was removed, or whose removal has begun.

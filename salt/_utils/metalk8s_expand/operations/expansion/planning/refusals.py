@@ -23,7 +23,7 @@ from metalk8s_expand.platform.console.formatting import format_names
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, QuorumError
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE, NodeObject
-from metalk8s_expand.platform.messages import Command, Hint, Problem, Text, label_with_node
+from metalk8s_expand.platform.messages import Command, Hint, Notice, Text, label_with_node
 from metalk8s_expand.runs.down_nodes import discount, read_down
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.options import RunOptions
@@ -129,7 +129,7 @@ def _choose_hint(members: Sequence[Member], node: NodeSpec) -> Text | None:
 
 def find_problems(
     cluster: ClusterContext, members: Sequence[Member], node_plans: Iterable[NodePlan]
-) -> list[Problem]:
+) -> list[Notice]:
     """Return a message for each way in which deploying these nodes could cost etcd its quorum.
 
     Deploying an etcd node again may restart its member. Each node is considered separately, because
@@ -137,7 +137,7 @@ def find_problems(
     """
     etcd_plans = [node_plan for node_plan in node_plans if node_plan.deploys_etcd]
     members = discount(members, read_down(cluster.kube)) if etcd_plans else ()
-    problems: list[Problem] = []
+    problems: list[Notice] = []
     for node_plan in etcd_plans:
         member = find_by_peer_url(members, etcd_members.format_peer_url(node_plan.node.address))
         if member is None:

@@ -16,7 +16,7 @@ from metalk8s_expand.cluster.nodes.health import find_member
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.traits import Traits
 from metalk8s_expand.platform.kubernetes.objects import NodeObject
-from metalk8s_expand.platform.messages import Command, Hint, Problem, Text, build_command
+from metalk8s_expand.platform.messages import Command, Hint, Notice, Text, build_command
 from metalk8s_expand.runs.journal.record import REMOVAL_STARTED
 
 # Every deployment writes these files.
@@ -49,7 +49,7 @@ class NodeDiagnosis:
     """What is wrong with a node, and what would repair it. The defaults describe a healthy node."""
 
     # The node's current health problems.
-    problems: tuple[Problem, ...] = ()
+    problems: tuple[Notice, ...] = ()
     # Why the master cannot reach the minion, although the host is up.
     reconnect_reason: Text | None = None
     # Whether the operator passed ``redeploy=True``.
@@ -60,7 +60,7 @@ class NodeDiagnosis:
     # What the operator should do if the problems persist.
     hint: Text | None = None
     # Why the run must reject the node, with the commands that can fix it instead.
-    blocker: Problem | None = None
+    blocker: Notice | None = None
     role_change: RoleChange = RoleChange()
 
 

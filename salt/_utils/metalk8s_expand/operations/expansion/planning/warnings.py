@@ -20,7 +20,7 @@ from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan, a
 from metalk8s_expand.platform.console.formatting import format_names
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import NodeObject
-from metalk8s_expand.platform.messages import Command, Hint, Problem, label_with_node
+from metalk8s_expand.platform.messages import Command, Hint, Notice, label_with_node
 from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.platform.salt.master import find_ignored_options
 from metalk8s_expand.runs.reports.report import DEAD_PEERS_CODE
@@ -39,7 +39,7 @@ def find_dead_peers(
     return dead if dead and calico.routes_need_bgp(kube, peers) else []
 
 
-def describe_dead_peers(names: Sequence[str], network: PodNetworkStatus | None) -> list[Problem]:
+def describe_dead_peers(names: Sequence[str], network: PodNetworkStatus | None) -> list[Notice]:
     if not names:
         return []
     message = (
@@ -51,12 +51,12 @@ def describe_dead_peers(names: Sequence[str], network: PodNetworkStatus | None) 
             " So few nodes work that MetalK8s may taint them meanwhile, and evict their Pods."
         )
     message += " To avoid that, first repair those Nodes, or remove them with remove_node"
-    return [Problem(DEAD_PEERS_CODE, message)]
+    return [Notice(DEAD_PEERS_CODE, message)]
 
 
 def find_warnings(
     cluster: ClusterContext, snapshot: ClusterSnapshot, settings: Settings, plan: Plan
-) -> list[Problem]:
+) -> list[Notice]:
     """Return all warnings about the plan and the cluster, in the order in which they are shown."""
     warnings = _describe_even_member_count(snapshot, settings, plan)
     warnings += find_undeclared_without_member(cluster, snapshot, settings.nodes)
@@ -76,7 +76,7 @@ def find_warnings(
 
 def _describe_even_member_count(
     snapshot: ClusterSnapshot, settings: Settings, plan: Plan
-) -> list[Problem]:
+) -> list[Notice]:
     """Warn if the members that this plan adds to etcd make their number even."""
     members = snapshot.members if adds_etcd_member(plan) else None
     # If etcd is unavailable, the check of the cluster's health reports that.
@@ -98,19 +98,19 @@ def _describe_even_member_count(
         f"with the new nodes, etcd has {total} members, which tolerate no more failures than"
         f" {total - 1}: declare one etcd node more or fewer in {PILLAR}:nodes"
     )
-    return [Problem(EVEN_MEMBERS_CODE, message)]
+    return [Notice(EVEN_MEMBERS_CODE, message)]
 
 
 def _describe_external_cordons(
     snapshot: ClusterSnapshot, settings: Settings, plan: Plan
-) -> list[Problem]:
+) -> list[Notice]:
     """Warn about declared nodes that were cordoned outside this tool.
 
     Either an operator cordoned them on purpose, or a deployment that was started by other means
     failed halfway.
     """
     node_plans = {node_plan.name: node_plan for node_plan in plan.nodes}
-    warnings: list[Problem] = []
+    warnings: list[Notice] = []
     for name, node_obj in snapshot.nodes.items():
         cordoned_by = describe_external_cordon(node_obj)
         if name not in settings.nodes or not cordoned_by or termination.is_terminating(node_obj):
@@ -130,13 +130,13 @@ def _describe_external_cordons(
     return warnings
 
 
-def _describe_late_failures(settings: Settings, plan: Plan) -> list[Problem]:
+def _describe_late_failures(settings: Settings, plan: Plan) -> list[Notice]:
     """Return a warning for each working node whose last deployment failed just before its end.
 
     A deployment may uncordon the node before it runs its last Salt states. If one of those fails,
     the node is already working, so it is not deployed again unless the operator requests that.
     """
-    warnings: list[Problem] = []
+    warnings: list[Notice] = []
     for name, job in plan.late_failures.items():
         message = Hint(
             "its last deployment failed after uncordoning it; to see what is missing: ",

@@ -27,7 +27,7 @@ from metalk8s_expand.platform.errors import (
     raise_if_error,
 )
 from metalk8s_expand.platform.kubernetes.objects import NodeObject
-from metalk8s_expand.platform.messages import Hint, Problem, join_hints, to_problem
+from metalk8s_expand.platform.messages import Hint, Notice, join_hints, to_notice
 from metalk8s_expand.platform.salt.blackout import BLACKOUT_CODE, advise_on_blackout
 from metalk8s_expand.platform.salt.minions import Silence, find_unreachable_minions
 from metalk8s_expand.runs.context import RunContext
@@ -59,7 +59,7 @@ def _list_pending_pods(run: RunContext) -> set[str]:
 
 def wait_for_recovery(
     expansion: Expansion, plan: Plan, already_unready: Collection[str]
-) -> list[Problem]:
+) -> list[Notice]:
     """Wait for the plan's unhealthy nodes, and for the Pods that its deployments have restarted.
 
     A deployment may kill the controller manager on every master, unless the run skips that state.
@@ -115,20 +115,20 @@ class _RecoveryMonitor:
             expansion.heartbeats.baseline, names, VERIFY_TIMEOUT_S, expansion.run.clock.now()
         )
         # Why waiting cannot help, by node name.
-        self._unrecoverable: dict[str, Problem] = {}
+        self._unrecoverable: dict[str, Notice] = {}
         # The repair for each node that etcd has no member for.
         self._member_hints: dict[str, Hint] = {}
         self.node_problems = {
-            name: [to_problem("its state is unknown: the API requests did not all succeed")]
+            name: [to_notice("its state is unknown: the API requests did not all succeed")]
             for name in names
         }
-        self.pod_problems: list[Problem] = []
+        self.pod_problems: list[Notice] = []
         if checks_pods:
             self.pod_problems.append(
-                to_problem("cannot check the control-plane Pods: the API requests failed")
+                to_notice("cannot check the control-plane Pods: the API requests failed")
             )
 
-    def poll(self) -> list[Problem]:
+    def poll(self) -> list[Notice]:
         """Check the nodes and Pods once, and return the problems that may still go away.
 
         Nodes that have been offline for long or cannot recover by themselves are left out. The list
@@ -211,9 +211,7 @@ class _RecoveryMonitor:
         run.journal.update_checks(due=set(unready), passed=_list_pending_pods(run))
 
 
-def run_final_checks(
-    expansion: Expansion, plan: Plan, names: Sequence[str] | None
-) -> list[Problem]:
+def run_final_checks(expansion: Expansion, plan: Plan, names: Sequence[str] | None) -> list[Notice]:
     """Wait for CoreDNS at the end of a run, and return cluster-wide problems.
 
     The nodes that still need the Pod test are tested next, and failures are recorded
@@ -243,7 +241,7 @@ def fail_lost_nodes(expansion: Expansion, plan: Plan) -> None:
         return
     errors: dict[str, ExpandError] = {}
 
-    def find_problems() -> list[Problem]:
+    def find_problems() -> list[Notice]:
         snapshot = read_snapshot_for(run, nodes)
         view = verification.ClusterView(run.cluster, snapshot, verification.END_OF_RUN)
         verdicts = view.judge(nodes)
@@ -260,7 +258,7 @@ def fail_lost_nodes(expansion: Expansion, plan: Plan) -> None:
                 errors[name] = error
         # A restarted API server or an election can make a node look unhealthy for a moment.
         return [
-            error.as_problem
+            error.as_notice
             for name, error in errors.items()
             if isinstance(error, DeployError) and name not in silent
         ]
@@ -274,9 +272,9 @@ def fail_lost_nodes(expansion: Expansion, plan: Plan) -> None:
         recovered = [each.name for each in plan.nodes if each.only_waits]
         recovered = [name for name in recovered if not expansion.is_unsuccessful(name)]
         for name, reason in find_unreachable_minions(run.cluster.minions(), recovered).items():
-            problem = Problem("minion-unresponsive", "its minion does not respond", name)
+            problem = Notice("minion-unresponsive", "its minion does not respond", name)
             if reason is Silence.BLACKOUT:
-                problem = Problem(BLACKOUT_CODE, reason.value, name)
+                problem = Notice(BLACKOUT_CODE, reason.value, name)
             silent.setdefault(name, problem)
         wait = Wait("the nodes to be healthy", RENEWAL_TIMEOUT_S, POLL_INTERVAL_S)
         try:
@@ -293,8 +291,8 @@ def _explain_loss(
     digest: str | None,
     node: NodeSpec,
     node_obj: NodeObject | None,
-    problems: Sequence[Problem],
-    silence: Problem | None,
+    problems: Sequence[Notice],
+    silence: Notice | None,
 ) -> ExpandError | None:
     if node_obj is None:
         return ConflictError(
@@ -334,20 +332,20 @@ def _wait_for_dns_rollout(run: RunContext) -> None:
         _wait_with_notice(run, wait, lambda: coredns.find_rollout_problems(kube))
 
 
-def _wait_for_addons(run: RunContext) -> list[Problem]:
+def _wait_for_addons(run: RunContext) -> list[Notice]:
     """Wait for CoreDNS to have its replicas. Return the problems that remain after the timeout."""
     cluster = run.cluster
     wait = Wait("CoreDNS to be available", VERIFY_TIMEOUT_S)
     try:
         _wait_with_notice(run, wait, lambda: verification.find_addon_problems(cluster))
     except DeadlineError as error:
-        return [problem for problem in error.problems if isinstance(problem, Problem)]
+        return [problem for problem in error.problems if isinstance(problem, Notice)]
     run.journal.update_checks(passed=[verification.COREDNS])
     return []
 
 
 def _wait_with_notice(
-    run: RunContext, wait: Wait, find_problems: Callable[[], list[Problem]]
+    run: RunContext, wait: Wait, find_problems: Callable[[], list[Notice]]
 ) -> None:
     notice = WaitNotice(run.progress, run.clock, "", StepName.VERIFY)
     wait_until(wait, notice.watch(find_problems), run.stoppable_clock)

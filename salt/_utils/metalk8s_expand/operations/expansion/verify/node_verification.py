@@ -27,10 +27,10 @@ from metalk8s_expand.platform.errors import DeployError, UnreachableError
 from metalk8s_expand.platform.messages import (
     Command,
     Hint,
-    Problem,
+    Notice,
     Text,
     label_with_node,
-    to_problem,
+    to_notice,
 )
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.platform.sanitize import sanitize
@@ -162,7 +162,7 @@ class _Waits:
     def has_pod_network_report(self) -> bool:
         return pod_network.has_network_condition(self._run.cluster.kube.node(self._node.name) or {})
 
-    def _judge_pod_network(self) -> Sequence[Problem]:
+    def _judge_pod_network(self) -> Sequence[Notice]:
         name = self._node.name
         node_obj = self._run.cluster.kube.node(name)
         termination.ensure_not_terminating(node_obj, "verify", self._node)
@@ -179,13 +179,13 @@ class _Waits:
     def _wait_for_pod_network(self) -> Task[None]:
         run, name = self._run, self._node.name
 
-        def explain(problems: Sequence[Problem]) -> Sequence[Problem]:
+        def explain(problems: Sequence[Notice]) -> Sequence[Notice]:
             with suppress(UnreachableError):
                 if missing := self._routes.read_status(name).missing:
                     problems = [*problems, routes.describe_missing(name, missing)]
             return network_pods.explain(run, name, problems)
 
-        def choose_hint(problems: Sequence[Problem]) -> Text:
+        def choose_hint(problems: Sequence[Notice]) -> Text:
             if any(problem.code == routes.MISSING_CODE for problem in problems):
                 return self._routes.build_hint(name)
             return "repair its network Pod or workload plane, and run the same command again"
@@ -209,7 +209,7 @@ class _Waits:
 
 
 def _wait_for_subnet(expansion: Expansion, name: str) -> Task[None]:
-    def find_problems() -> list[Problem]:
+    def find_problems() -> list[Notice]:
         node_obj = expansion.run.cluster.kube.node(name) if expansion.uses_pod_subnets else None
         return pod_subnets.find_subnet_problems(node_obj) if node_obj else []
 
@@ -224,7 +224,7 @@ def _wait_for_subnet(expansion: Expansion, name: str) -> Task[None]:
         yield from poll_problems(wait, find_problems, expansion.run.clock)
     except DeployError as error:
         # An API that is down says nothing about the subnet. The next check waits for it.
-        if any(isinstance(each, Problem) and each.code == error.code for each in error.problems):
+        if any(isinstance(each, Notice) and each.code == error.code for each in error.problems):
             raise
 
 
@@ -235,13 +235,13 @@ def _verify_kubelet_version(expansion: Expansion, node: NodeSpec) -> Task[None]:
     if not expected:
         return
 
-    def find_problems() -> list[Problem]:
+    def find_problems() -> list[Notice]:
         actual = health.get_kubelet_version(run.cluster.kube.node(node.name) or {}) or "unknown"
         # A prefix or a build suffix does not count.
         if re.findall(r"\d+", actual)[:3] == re.findall(r"\d+", expected)[:3]:
             return []
         message = f"its kubelet is {actual}, but {format_saltenv(node.version)} has {expected}"
-        return [to_problem(sanitize(message))]
+        return [to_notice(sanitize(message))]
 
     replacement = pod_verification.build_replacement_command(expansion)
     wait = Wait(

@@ -37,9 +37,9 @@ from metalk8s_expand.platform.messages import (
     RUNNER_PREFIX,
     Command,
     Hint,
-    Problem,
+    Notice,
     join_hints,
-    to_problem,
+    to_notice,
 )
 from metalk8s_expand.runs.output.progress import WaitNotice
 from metalk8s_expand.runs.steps import StepName
@@ -167,7 +167,7 @@ def _build_failure(
             probe=False, plan=expansion.options.plan
         )
         hint = Hint(hint, "; it stays cordoned until it passes; to release it untested: ", command)
-    problems = [each for each in error.problems if isinstance(each, Problem)]
+    problems = [each for each in error.problems if isinstance(each, Notice)]
     return DeployError(
         message,
         code="probe-failed",
@@ -239,12 +239,12 @@ def _select_other_nodes(expansion: Expansion, plan: Plan, names: Sequence[str] |
     cordoned = {get_name(node_obj) for node_obj in expansion.run.cluster.kube.cordoned_nodes()}
     for name in sorted(candidates & cordoned):
         message = "is cordoned, so probe=True runs no Pod there"
-        expansion.notes.append(Problem("probe-skipped", message, name, f"{name} "))
+        expansion.notes.append(Notice("probe-skipped", message, name, f"{name} "))
     candidates -= cordoned
     return [node.name for node in expansion.settings.select_nodes(names) if node.name in candidates]
 
 
-def list_untested(expansion: Expansion, plan: Plan) -> list[Problem]:
+def list_untested(expansion: Expansion, plan: Plan) -> list[Notice]:
     """Return the report's entries for the tests that did not run or were inconclusive."""
     if not expansion.pod_test.results:
         # A failed node may have no Node.
@@ -260,7 +260,7 @@ def list_untested(expansion: Expansion, plan: Plan) -> list[Problem]:
         # A repeated run does not test a node that is in service.
         command = build_test_command(names)
         subject = f"whether Pods work on {format_first_names(names)}: "
-        untested.append(to_problem(Hint(subject, reason, "; to test again: ", command)))
+        untested.append(to_notice(Hint(subject, reason, "; to test again: ", command)))
     return untested
 
 

@@ -8,7 +8,7 @@ from metalk8s_expand.cluster.certificates import signing_policies
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.deployments.interface.departure import HostFiles
 from metalk8s_expand.platform.console.formatting import format_names
-from metalk8s_expand.platform.messages import Hint, Problem, Text, build_command, to_problem
+from metalk8s_expand.platform.messages import Hint, Notice, Text, build_command, to_notice
 
 # What someone who obtains a certificate can do with it, by certificate name. Only privileges that
 # go beyond identifying as this node are listed.
@@ -54,7 +54,7 @@ def _describe_certificates(node_roles: Sequence[str]) -> str:
 
 def build_credential_notes(
     names: Sequence[str], node_roles: Sequence[str], files: HostFiles, is_name_reused: bool = False
-) -> list[Problem]:
+) -> list[Notice]:
     """Return the report's notes about the credentials on hosts that could not be reset."""
     name = names[0] if len(names) == 1 else f"each of {format_names(names)}"
     host = f"the host of {name}" if len(names) == 1 else "one of these hosts"
@@ -81,4 +81,4 @@ def build_credential_notes(
         f"the disk holds {credential}" for credential in list_credentials(node_roles, files)
     ]
     notes: list[Text] = [disk_note, *contents, restart_note]
-    return [to_problem(note) for note in notes]
+    return [to_notice(note) for note in notes]
