@@ -179,7 +179,7 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
         if mode == host_reset.INSPECT:
             return (
                 SAID
-                if "retire" in calls
+                if "reset" in calls
                 else {
                     **SAID,
                     "names": [node.name],
@@ -257,11 +257,11 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
                     "key",
                     "node",
                 ]
-                assert calls == ["withdraw", "retire"]
+                assert calls == ["stop_api_server", "reset"]
                 assert sorted(voters(others[0])) == sorted(host.name for host in others)
                 assert cluster.node(leaving.name) is None
                 assert list(node_registration.observe(cluster).owned) == ["other"]
                 assert not has_record(cluster, leaving.name)
                 again = remove(RemovalOptions())
                 assert again["unchanged"]
-                assert calls == ["withdraw", "retire"]
+                assert calls == ["stop_api_server", "reset"]

@@ -133,7 +133,7 @@ class Process:
             return serve()
         # The deletion of a minion key and the wipe of its host are one action. So are the evictions
         # that a drain sends in parallel.
-        is_same_action = request.endswith("retire") or is_parallel
+        is_same_action = request.endswith("reset") or is_parallel
         if len(self._cluster.events) > self.fault_moment.events and not is_same_action:
             self.end_blind_spot()
         try:

@@ -225,6 +225,6 @@ class Machine:
         changes = ["something"] if has_work and not self.refused else []
         if changes and not self.failed:
             self.installed.discard(API_SERVER)
-            if request["mode"] == "retire":
+            if request["mode"] == "reset":
                 self.wipe()
         return {"changes": changes, "left": [], "failed": self.failed, "refused": self.refused}

@@ -117,7 +117,7 @@ class Ssh:
 
     def _reset(self, machine, request):
         name, had_api_server = machine.name, API_SERVER in machine.installed
-        if request["mode"] == "retire":
+        if request["mode"] == "reset":
             self._cluster.workloads.note_kill(machine)
         response = machine.respond(request)
         if had_api_server and API_SERVER not in machine.installed:

@@ -37,6 +37,7 @@ class StepName(StrEnum):
     LEADERSHIP = "leadership"
     API_SERVER = "api_server"
     MEMBER = "member"
+    # Reports, events and plans store this name.
     RESET = "retire"
     KEY = "key"
     NODE = "node"

@@ -359,9 +359,9 @@ def is_local(url: str) -> bool:
     """Return whether the URL points to an address of this host, by trying to bind to it."""
     host = urlsplit(url).hostname or ""
     family = socket.AF_INET6 if is_ipv6(host) else socket.AF_INET
-    with socket.socket(family, socket.SOCK_DGRAM) as probe:
+    with socket.socket(family, socket.SOCK_DGRAM) as listener:
         try:
-            probe.bind((host, 0))
+            listener.bind((host, 0))
         except OSError:
             return False
         return True

@@ -259,7 +259,9 @@ def _find_running(
     """
     if not any(suspects.values()):
         return set()
-    ports = node_ports.probe({address for addresses in suspects.values() for address in addresses})
+    ports = node_ports.connect(
+        {address for addresses in suspects.values() for address in addresses}
+    )
     alive = [
         (name, address)
         for name, addresses in suspects.items()

@@ -12,7 +12,7 @@ from metalk8s_expand.platform.parsing.addresses import parse_address
 CONNECT_TIMEOUT_S = 1.2
 
 
-def probe(
+def connect(
     addresses: Iterable[str], others: Iterable[tcp.TcpAddress] = ()
 ) -> dict[tcp.TcpAddress, int]:
     """Return the error number of a connection to each of those ports, and to ``others``."""

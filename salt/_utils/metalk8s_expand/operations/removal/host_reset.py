@@ -39,9 +39,9 @@ log = logging.getLogger(__name__)
 # The modes of ``remote/reset_host.py``. This one inspects the host and changes nothing.
 INSPECT = "look"
 # Stops the API server.
-STOP_API_SERVER = "withdraw"
+STOP_API_SERVER = "stop_api_server"
 # Stops all cluster services and wipes their files.
-RESET = "retire"
+RESET = "reset"
 
 # The kubelet may be slow to stop an API server, and a disk may be slow to delete etcd's data.
 SCRIPT_TIMEOUTS_S: Mapping[str, float] = {INSPECT: 15.0, STOP_API_SERVER: 90.0, RESET: 240.0}

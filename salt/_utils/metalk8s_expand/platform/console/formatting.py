@@ -24,11 +24,6 @@ def format_count(count: int, singular: str, plural: str = "") -> str:
     return f"{count} {singular if count == 1 else plural or singular + 's'}"
 
 
-def format_seconds_range(values: Sequence[float]) -> str:
-    shortest, longest = f"{min(values):.1f}", f"{max(values):.1f}"
-    return longest if shortest == longest else f"{shortest} to {longest}"
-
-
 def format_first_names(names: Sequence[str]) -> str:
     return _join(names[:MAX_FIRST_NAMES], omitted=len(names) - MAX_FIRST_NAMES)
 

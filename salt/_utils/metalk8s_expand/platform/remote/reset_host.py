@@ -6,8 +6,8 @@ in place of their imports. Its only argument is a JSON request (see ``DEFAULT_RE
 
 * ``look`` inspects the host and changes nothing.
 * ``clear`` deletes what would break the next deployment over salt-ssh.
-* ``withdraw`` stops the API server.
-* ``retire`` resets the host: it stops the cluster's services and deletes their files. A
+* ``stop_api_server`` stops the API server.
+* ``reset`` resets the host: it stops the cluster's services and deletes their files. A
   second call changes nothing.
 
 The script only deletes the paths in ``PATHS``, and never enters another mount. If such a path is a
@@ -59,7 +59,7 @@ MARK = "metalk8s-expand-retire:"
 # Serializes the calls that change this host.
 LOCK_FILE = "/run/metalk8s-expand-retire.lock"
 
-ACTIONS = {"withdraw": stop_api_server, "retire": reset}
+ACTIONS = {"stop_api_server": stop_api_server, "reset": reset}
 
 
 def handle_request(host):
@@ -78,7 +78,7 @@ def handle_request(host):
         cleanup.callback(os.close, lock_fd)
         if not host.wait_until(lambda: try_lock(lock_fd), host.request["seconds"] / 2.0):
             raise RequestRejectedError("an earlier command is still running on this host")
-        if mode != "withdraw":
+        if mode != "stop_api_server":
             wait_for_minion_units(host)
         if mode == "clear":
             clear_salt_leftovers(host)

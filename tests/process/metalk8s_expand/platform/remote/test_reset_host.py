@@ -43,7 +43,7 @@ def test_addresses_of_podman_stay(node: HostFiles) -> None:
 
 def by_command_line(blank: HostFiles, programs: str = "/nowhere") -> dict[str, Any]:
     """Reset the directory with the script as SSH sends it. It finds no program of this machine."""
-    request = json.dumps({"mode": "retire", "node": "w-1", "root": str(blank.root)})
+    request = json.dumps({"mode": "reset", "node": "w-1", "root": str(blank.root)})
     process = subprocess.run(
         [sys.executable, *PYTHON_OPTIONS, request],
         input=SOURCE.replace(ENVIRONMENT["PATH"], programs),
@@ -146,7 +146,7 @@ class TestNodeOfMetalk8s:
         ):
             (programs / name).write_text(f"#!/bin/sh\nPATH=/usr/bin:/bin\n{script}\n")
             (programs / name).chmod(0o755)
-        request = json.dumps({"mode": "retire", "node": "w-1", "root": str(rocky.root)})
+        request = json.dumps({"mode": "reset", "node": "w-1", "root": str(rocky.root)})
         process = subprocess.run(
             [sys.executable, *PYTHON_OPTIONS, request],
             input=SOURCE.replace(ENVIRONMENT["PATH"], str(programs)),
@@ -187,7 +187,7 @@ def test_real_mounts_are_never_entered(node: HostFiles) -> None:
         f"mount --bind {node.at('/disk/file')} {node.at('/etc/salt/pki/minion/file')}",
         f"mount --bind {node.at('/disk/etcd')} {node.at('/var/lib/etcd')}",
     ]
-    request = json.dumps({"mode": "retire", "node": "w-1", "root": str(node.root), "grace": 0})
+    request = json.dumps({"mode": "reset", "node": "w-1", "root": str(node.root), "grace": 0})
     script = "\n".join(["set -e", *mounts, 'exec "$0" -BIS - "$1"'])
     if subprocess.run(["unshare", "--mount", "true"], check=False, capture_output=True).returncode:
         pytest.skip("mounts need root")

@@ -250,7 +250,7 @@ class TestChangeDuringTheRun:
 
         assert (report["retcode"], step_names(report)[-1]) == (6, step)
         assert len(cluster.etcd.listed) == 3
-        assert cluster.machine("cp-1").modes == (["withdraw"] if step == "member" else [])
+        assert cluster.machine("cp-1").modes == (["stop_api_server"] if step == "member" else [])
 
     @pytest.mark.parametrize("step", ["guard", "api_server"])
     def test_last_other_api_server_fails(self, cluster, step, before_step):
@@ -304,7 +304,7 @@ class TestChangeDuringTheRun:
         respond = host.respond
 
         def register_during_reset(request):
-            if request["mode"] == "retire":
+            if request["mode"] == "reset":
                 cluster.kube.nodes_by_name["w-1"] = node
                 cluster.keys.known["w-1"] = ("minions_pre", "key")
             return respond(request)

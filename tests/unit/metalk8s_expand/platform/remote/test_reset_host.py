@@ -103,7 +103,7 @@ class HostFiles:
 
     def host(self, outputs: dict[str, tuple[int, str]] | None = None, **request: Any) -> FakeHost:
         return FakeHost(
-            {"mode": "retire", "node": "w-1", "root": str(self.root), "seconds": 2, **request},
+            {"mode": "reset", "node": "w-1", "root": str(self.root), "seconds": 2, **request},
             outputs or {},
         )
 
@@ -244,7 +244,7 @@ def test_target_of_a_linked_directory_is_emptied(node: HostFiles, path: str) -> 
     assert node.run_script()["changes"] == []
 
 
-@pytest.mark.parametrize("mode", ["withdraw", "retire"])
+@pytest.mark.parametrize("mode", ["stop_api_server", "reset"])
 @pytest.mark.parametrize("path", [*LINKED, "/var/lib/calico"])
 def test_link_to_a_shared_directory_is_refused(node: HostFiles, path: str, mode: str) -> None:
     node.write({**BACKUP, f"{path}/database.tar.gz": "theirs"})
@@ -763,7 +763,7 @@ def test_no_rule_of_others_is_deleted(rules: list[str]) -> None:
         ),
     ],
 )
-@pytest.mark.parametrize("mode", ["retire", "withdraw"])
+@pytest.mark.parametrize("mode", ["reset", "stop_api_server"])
 def test_refused_host_is_not_changed(
     node: HostFiles, files: dict[str, str], request_: dict[str, Any], words: str, mode: str
 ) -> None:
@@ -782,7 +782,7 @@ def test_epoch_file_outlives_the_wipe(node: HostFiles) -> None:
     assert node.run_script(epoch=8)["refused"] == ""
 
 
-@pytest.mark.parametrize("mode", ["clear", "retire"])
+@pytest.mark.parametrize("mode", ["clear", "reset"])
 def test_concurrent_calls_are_refused(node: HostFiles, mode) -> None:
     with node.at(reset_host.LOCK_FILE).open("w") as lock_file:
         fcntl.flock(lock_file, fcntl.LOCK_EX)
@@ -796,7 +796,7 @@ def listening(port: int) -> str:
 def test_api_server_stop_waits_until_the_port_is_closed(node: HostFiles) -> None:
     node.write({"/proc/net/tcp": listening(6443)})
     host = node.host(
-        {"systemctl show": (0, "ActiveState=active")}, mode="withdraw", seconds=GENEROUS_S
+        {"systemctl show": (0, "ActiveState=active")}, mode="stop_api_server", seconds=GENEROUS_S
     )
     closing = threading.Timer(0.3, lambda: node.write({"/proc/net/tcp": listening(22)}))
     closing.start()
@@ -807,13 +807,13 @@ def test_api_server_stop_waits_until_the_port_is_closed(node: HostFiles) -> None
         "the API server has stopped",
     ]
     assert "/etc/kubernetes/manifests/etcd.yaml" in node.files()
-    assert node.run_script(mode="withdraw")["changes"] == []
+    assert node.run_script(mode="stop_api_server")["changes"] == []
 
 
 @pytest.mark.heavy
 def test_api_server_container_is_stopped_without_kubelet(node: HostFiles) -> None:
     node.write({"/proc/net/tcp": listening(6443)})
-    host = node.host({"ctr --namespace k8s.io containers list": (0, "a")}, mode="withdraw")
+    host = node.host({"ctr --namespace k8s.io containers list": (0, "a")}, mode="stop_api_server")
     response = reset_host.handle_request(host)
     assert (
         'ctr --namespace k8s.io containers list --quiet labels."io.kubernetes.container.name"==kube-apiserver'
@@ -940,8 +940,8 @@ THIN_GRAINS = f"{THIN_DIRECTORY}/grains"
 @pytest.mark.parametrize(
     ("system", "arguments", "are_kept"),
     [
-        ("rocky", {"mode": "retire"}, False),
-        ("almalinux", {"mode": "retire"}, True),
+        ("rocky", {"mode": "reset"}, False),
+        ("almalinux", {"mode": "reset"}, True),
         ("rocky", {"mode": "clear", "keeps_os_grains": False}, False),
         ("rocky", {"mode": "clear", "keeps_os_grains": True}, True),
     ],
@@ -954,7 +954,7 @@ def test_os_grains_of_metalk8s_are_removed(blank: HostFiles, system, arguments, 
     assert blank.at("/etc/salt/grains").read_text() == (OLD_GRAINS if are_kept else "site: north\n")
 
 
-@pytest.mark.parametrize("mode", ["clear", "retire"])
+@pytest.mark.parametrize("mode", ["clear", "reset"])
 def test_thin_directory_is_deleted_from_a_host_without_a_name(blank: HostFiles, mode) -> None:
     blank.write({THIN_GRAINS: "an error"})
 
@@ -976,7 +976,7 @@ def test_repositories_are_cleared_until_the_minion_has_run(blank: HostFiles, has
     assert before - blank.files() == (set() if has_minion else repositories)
 
 
-@pytest.mark.parametrize("mode", ["clear", "retire"])
+@pytest.mark.parametrize("mode", ["clear", "reset"])
 def test_host_is_not_changed_while_salt_is_being_upgraded(node: HostFiles, mode) -> None:
     node.write({THIN_GRAINS: "an error"})
     units = {"systemctl list-units": (0, "metalk8s-salt-minion-upgrade.service loaded active")}
