@@ -40,14 +40,17 @@ EXEMPT = (
 def find_unmarked_commands(node: ast.AST, is_marked: bool = False) -> Iterator[ast.Constant]:
     if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
         return
+    rule_command = []
     if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
         is_marked = is_marked or node.func.id == "Command"
+        if node.func.id == "FailureRule":
+            rule_command = node.args[3:]
     if isinstance(node, ast.Constant) and isinstance(node.value, str):
         is_in_prose = not is_marked and COMMAND_IN_PROSE.search(node.value)
         if is_in_prose or OWN_COMMAND in node.value:
             yield node
     for child in ast.iter_child_nodes(node):
-        yield from find_unmarked_commands(child, is_marked)
+        yield from find_unmarked_commands(child, is_marked or child in rule_command)
 
 
 def test_library_marks_its_commands() -> None:
@@ -67,6 +70,8 @@ def test_library_marks_its_commands() -> None:
         ('hint = Hint("on the host, run systemctl start kubelet")', 1),
         ('hint = Command("salt-run metalk8s_expand.status")', 1),
         ('hint = Hint("uncordon it: ", Command(f"kubectl uncordon {name}"))', 0),
+        ('FailureRule("down", "a cause", "look", "kubectl get pods")', 0),
+        ('FailureRule("down", "a cause", "look: kubectl get pods")', 1),
     ],
 )
 def test_check_tells_marked_from_unmarked(source: str, count: int) -> None:

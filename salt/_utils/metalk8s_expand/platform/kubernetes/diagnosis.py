@@ -14,7 +14,6 @@ from metalk8s_expand.platform.failure_rules import ANYTHING, Diagnosis, FailureR
 FORBIDDEN = "forbidden"
 RBAC_MANIFEST = "expand-rbac.yaml.j2"
 
-_KUBECTL = "kubectl --kubeconfig /etc/kubernetes/admin.conf"
 _FOLLOW_MESSAGE = "fix what the API server's message names, then run the same command again"
 _RENEW = "renew the credentials in {kubeconfig}, as {docs}/troubleshoot.md shows"
 _CHECK_SERVERS = "check the API server and etcd on each control-plane node"
@@ -45,7 +44,7 @@ STATUS_RULES = (
         r'^403 .*User "metalk8s-expand" cannot ',
         FORBIDDEN,
         "grant the permissions that this release needs, on the bootstrap node",
-        _KUBECTL + " apply -f {manifest}",
+        "kubectl --kubeconfig /etc/kubernetes/admin.conf apply -f {manifest}",
     ),
     FailureRule(
         r'^403 .*User "(?P<user>[^"]+)" cannot ',
@@ -62,7 +61,8 @@ STATUS_RULES = (
         r"failed calling webhook ",
         "webhook-failed",
         "repair this webhook, or delete it if it is obsolete; to find it, on the bootstrap node",
-        _KUBECTL + " get validatingwebhookconfigurations,mutatingwebhookconfigurations",
+        "kubectl --kubeconfig /etc/kubernetes/admin.conf"
+        " get validatingwebhookconfigurations,mutatingwebhookconfigurations",
     ),
     FailureRule(
         r"database space exceeded",
