@@ -151,7 +151,12 @@ def connect_from_master(
     for port, error in errors.items():
         if port in listeners:
             listener = facts and (facts.get("listen") or {}).get(str(port))
-            results[port] = error if listener and not listener["problem"] else None
+            if not listener or listener["problem"]:
+                results[port] = None
+            else:
+                # The bootstrap node's API proxy or BIRD may connect first, and end the listening.
+                was_heard = not set(listeners[port]["peers"]).isdisjoint(listener["heard"] or ())
+                results[port] = "" if was_heard else error
         else:
             # Nothing may be listening at this address, so only a packet that is lost counts.
             results[port] = "" if error == REFUSED else error

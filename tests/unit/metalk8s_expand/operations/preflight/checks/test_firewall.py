@@ -94,6 +94,9 @@ def test_host_listens_until_the_master_has_connected(ports, roles, count):
     ("listener", "expected"),
     [
         ({"problem": "", "heard": []}, "connection refused"),
+        ({"problem": "", "heard": ["127.0.0.9"]}, "connection refused"),
+        # Another program on the bootstrap node was faster than the master.
+        ({"problem": "", "heard": [LOCAL]}, ""),
         ({"problem": "EACCES", "heard": []}, None),
     ],
 )
