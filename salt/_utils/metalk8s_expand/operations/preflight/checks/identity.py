@@ -105,7 +105,12 @@ def check_address(host: CheckContext) -> Failures:
     that is off or behind a router. Skip it if it reports the MAC of a router with proxy ARP.
     """
     declared = host.node.address
-    addresses = require(host.facts.get("addresses"), "addresses")
+    addresses = host.facts.get("addresses")
+    if addresses is None:
+        # Without them, no check could tell a wrong address, a dead link or a renamed node.
+        hint = suggest_as_root("ip -json address", "install iproute if it is missing; to test it")
+        yield CheckFailure("ip does not list the host's addresses", declared, hint)
+        return
     if declared not in addresses:
         parsed = [ip for ip in map(parse_address, addresses) if ip]
         usable = ", ".join(str(ip) for ip in parsed if not ip.is_loopback and not ip.is_link_local)
@@ -124,6 +129,10 @@ def check_address(host: CheckContext) -> Failures:
                 yield _describe_dead_owner(host, address, owner)
         if others:
             yield _describe_shared_address(address, others)
+    yield from _find_arp_conflicts(host, used)
+
+
+def _find_arp_conflicts(host: CheckContext, used: Sequence[str]) -> Failures:
     replies = require(host.facts.get("address_conflicts"), "address conflicts")
     for address in used:
         if macs := replies.get(address):

@@ -324,6 +324,7 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("product-uuid", E, "also on bootstrap", host({"product_uuid": "UUID-B"})),
     ("mac", E, "also on cp-2", host(others={"cp-2": other(12, {"interfaces|host0|mac": MAC.upper()})})),
     ("mac", E, "also on bootstrap", host({"interfaces|host0|mac": "52:54:00:00:00:10"})),
+    ("address", E, "ip does not list", host({"addresses": None})),
     ("address-missing", E, "10.200.0.99", host({"addresses": ["10.200.0.99", "127.0.0.1"]})),
     ("address-missing", E, "none", host({"addresses": ["127.0.0.1"]})),
     ("address-duplicate", E, "also on cp-2", host(others={"cp-2": other(12, {"addresses": [ADDRESS, "10.200.0.12"]})})),
