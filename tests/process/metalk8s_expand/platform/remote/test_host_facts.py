@@ -354,6 +354,13 @@ table ip mangle {
 		iifname "tun0" counter accept
 	}
 }
+table inet off {
+	flags dormant
+
+	chain base {
+		type filter hook forward priority filter; policy drop;
+	}
+}
 table inet site {
 	set s {
 		type inet_service
@@ -403,6 +410,25 @@ def test_chains_that_drop_forwarded_packets(
     script("iptables-legacy-save", f"echo '{SAVED}'")
     host = make_host({"/proc/net/ip_tables_names": "filter"}, ip_version=version)
     assert [tuple(chain.values()) for chain in gather(host, "dropping_chains")] == expected
+
+
+@pytest.mark.parametrize(
+    ("nft", "legacy", "expected"),
+    [
+        (f"echo '{RULESET}'", "exit 127", [False, False]),
+        ("exit 127", f"echo '{SAVED}'", [True]),
+        ("true", "exit 127", None),
+    ],
+    ids=["nft", "legacy", "neither"],
+)
+def test_failing_listing_hides_no_chain_of_the_other(
+    make_host: Any, script: Any, nft: str, legacy: str, expected: Any
+) -> None:
+    script("nft", nft)
+    script("iptables-legacy-save", legacy)
+    host = make_host({"/proc/net/ip_tables_names": "filter"}, ip_version=4)
+    chains = gather(host, "dropping_chains")
+    assert (chains and [chain["legacy"] for chain in chains]) == expected
 
 
 @pytest.mark.parametrize("body", ["exit 1", "kill -9 $$", f"exec sleep {HANG_S}"])

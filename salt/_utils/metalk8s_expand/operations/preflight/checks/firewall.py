@@ -55,7 +55,7 @@ def check_firewall(host: CheckContext) -> Failures:
         message = f"the chain {chains[0]['name']} may drop the traffic of Pods"
         raise UnknownFactError(message, _suggest_listing(chains[0]), causes)
     if host.facts.get("dropping_chains") is None:
-        hint = "install nft on the host, or check its rules by hand"
+        hint = "install nft on the host, and iptables-legacy if it has such tables"
         raise UnknownFactError("could not read the firewall rules", hint, (CheckName.PRIVILEGE,))
 
 
