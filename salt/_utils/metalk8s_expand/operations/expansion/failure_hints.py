@@ -76,8 +76,9 @@ def explain_failure(
 def _find_hint(failure: Failure, node: str, rules: Sequence[FailureRule]) -> Hint | None:
     # A deployment also runs states on other minions, such as the CA's.
     host = failure.minion or node
-    # A runner's file operations fail on the master, although its other errors concern the node.
-    state_host = failure.minion or "the Salt master"
+    # An OSError that no minion has returned was raised on the master. The rest concerns the node.
+    is_local = not failure.minion and "[Errno " in failure.text
+    state_host = "the Salt master" if is_local else host
     if blackout.BLACKOUT in failure.text:
         return blackout.advise_on_blackout([host])
     text = f"{failure.text}\n{_NO_RETURN}" if failure.is_silent else failure.text

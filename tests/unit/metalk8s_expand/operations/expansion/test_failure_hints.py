@@ -126,6 +126,19 @@ def test_file_system_error_of_a_runner_is_not_blamed_on_the_node(error: str) -> 
     assert " on the Salt master; " in read_hint(result)
 
 
+@pytest.mark.parametrize(
+    "result",
+    [
+        orchestrate(failed("no space left on device")),
+        orchestrate(failed("installing package kubelet needs 20MB on the /usr filesystem")),
+        fail_on("w-1", {"file_|-a_|-a_|-managed": failed("[Errno 28] No space left on device")}),
+        fail_on("w-1", ["OSError: [Errno 28] No space left on device"]),
+    ],
+)
+def test_full_disk_of_a_node_is_not_blamed_on_the_master(result: object) -> None:
+    assert read_hint(result).startswith("free space or inodes on w-1; ")
+
+
 DOWNLOADS = "(1/9): kubelet-1.34.3.x86_64.rpm   5.1 MB/s |  15 MB   00:02\n" * 50
 CONFLICT = "Error:\n Problem: problem with installed package podman-4:4.9.4-1.el8.x86_64\n"
 
