@@ -35,8 +35,9 @@ MILESTONES = (
     (Stage.PROXY, "debug1: Executing proxy "),
     (Stage.CONNECT, "debug1: Connecting to "),
 )
-# ssh logs the command, which may have several lines.
-COMMAND = re.compile(r"^debug1: Sending command.*?(?=^debug|\Z)", re.MULTILINE | re.DOTALL)
+# ssh logs the command, and since OpenSSH 10.0 also its own arguments. Both may have several lines,
+# but only the last line of a log entry ends with CR LF.
+COMMAND = re.compile(r"^debug\d: (Sending command|Started with): .*?\r\n", re.MULTILINE | re.DOTALL)
 
 
 @dataclass(frozen=True)
@@ -73,11 +74,11 @@ def log_in(
         arguments = [*ssh, "-E", str(path), "--", target.host, command]
         result = process.run_program(arguments, stdin, max(timeout, connect_timeout + GRACE_S))
         # ssh rejects a bad option before it creates the log.
-        with suppress(FileNotFoundError), path.open(errors="replace") as file:
-            debug_log = file.read(process.MAX_OUTPUT_BYTES)
+        with suppress(FileNotFoundError), path.open(errors="replace", newline="") as file:
+            debug_log = COMMAND.sub("", file.read(process.MAX_OUTPUT_BYTES)).replace("\r\n", "\n")
     # The command, its input and its output may contain secrets.
     outcome = "killed" if result.returncode is None else f"exit code {result.returncode}"
     host = f"{sanitize(target.name)} ({sanitize(target.description)})"
     log.debug("SSH to %s: %s after %.1f s", host, outcome, result.elapsed)
     stderr = result.stderr.split(f"{LOGIN_MARKER}\n", 1)[-1]
-    return Login(replace(result, stderr=stderr), COMMAND.sub("", debug_log))
+    return Login(replace(result, stderr=stderr), debug_log)

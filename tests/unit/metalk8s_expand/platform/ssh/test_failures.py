@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from metalk8s_expand.operations.removal.host_reset import NO_RESPONSE_CAUSES
 from metalk8s_expand.platform.messages import Hint
+from metalk8s_expand.platform.ssh import process
 from metalk8s_expand.platform.ssh.diagnosis import build_error, diagnose
 from metalk8s_expand.platform.ssh.failures import FAILURES, HINTS, Row, SSHFailure, Stage
-from metalk8s_expand.platform.ssh.login import Login
+from metalk8s_expand.platform.ssh.login import Login, log_in
 from metalk8s_expand.platform.ssh.process import ProcessResult
 from metalk8s_expand.platform.ssh.target import Target
 
@@ -57,3 +60,26 @@ def test_silence_needs_evidence(log: str, returncode: int | None, cause: str) ->
     failure = diagnose(TARGET, Login(ProcessResult(returncode, "", "", 5.0), log))
     assert failure.cause == cause
     assert "hunter2" not in failure.message
+
+
+@pytest.mark.parametrize(
+    ("entries", "cause"),
+    [
+        ([*CONNECTING.splitlines(), "ssh: connect to host h: Connection timed out"], "time-out"),
+        (["Bad owner or permissions on /root/.ssh/config"], "options-refused"),
+    ],
+)
+def test_arguments_that_openssh_10_logs_are_ignored(
+    monkeypatch: pytest.MonkeyPatch, entries: list[str], cause: str
+) -> None:
+    def run_ssh(arguments: list[str], stdin: str, timeout: float) -> ProcessResult:
+        log = [f"debug3: Started with: {' '.join(arguments)}", *entries]
+        path = Path(arguments[arguments.index("-E") + 1])
+        path.write_bytes("".join(f"{entry}\r\n" for entry in log).encode())
+        return ProcessResult(255, "", "", 5.0)
+
+    monkeypatch.setattr(process, "run_program", run_ssh)
+
+    failure = diagnose(TARGET, log_in(TARGET, "true\necho hunter2: Connection refused", "", 10, 5))
+
+    assert (failure.cause, failure.message.partition(": ")[2]) == (cause, entries[-1])
