@@ -26,7 +26,8 @@ def find_queue_problems(opts: Mapping[str, Any], kube: Kube, now: float) -> list
 def predict_early_joins(opts: Mapping[str, Any], kube: Kube, names: Sequence[str]) -> list[Notice]:
     """Warn if a request could add these hosts before their maintenance window."""
     messages = []
-    if names and _list_reactor_files(opts):
+    # The reactor may also name our file by its path on the master.
+    if names and "/metalk8s_expand_add.sls" in str(opts.get("reactor")):
         messages.append(
             f"the reactor is on, so an event from any minion can add {format_first_names(names)}"
             " before you run expand; to prevent that, turn it off with install --no-reactor"

@@ -2,14 +2,17 @@
 
 import pytest
 
-REACTOR = [{"metalk8s/expand/add": ["salt://metalk8s/reactor/metalk8s_expand_add.sls"]}]
+REACTOR_FILES = {
+    "reactor": "salt://metalk8s/reactor/metalk8s_expand_add.sls",
+    "local reactor": "/srv/reactor/metalk8s_expand_add.sls",
+}
 
 
-@pytest.mark.parametrize("cause", ["reactor", "request", None])
+@pytest.mark.parametrize("cause", [*REACTOR_FILES, "request", None])
 def test_prepare_warns_about_an_early_join(metalk8s, cause):
     metalk8s.declare("w-1")
-    if cause == "reactor":
-        metalk8s.opts["reactor"] = REACTOR
+    if cause in REACTOR_FILES:
+        metalk8s.opts["reactor"] = [{"metalk8s/expand/add": [REACTOR_FILES[cause]]}]
     if cause == "request":
         metalk8s.run("request w-1")
 
