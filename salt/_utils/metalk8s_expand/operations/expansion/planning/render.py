@@ -55,12 +55,14 @@ from metalk8s_expand.runs.plans import RESTART_PROXIES, UPDATE_PROXIES
 from metalk8s_expand.runs.reports.render import render_losses
 from metalk8s_expand.runs.steps import PlannedStep, StepName
 
+# Which of the two spreads the replicas only shows once the new nodes are there.
+_SPREAD_DNS = "restart CoreDNS or evict one replica"
 DEFERRED_WORK_DESCRIPTIONS = {
     CLEAN_UP_LEARNER: "promote the etcd learner if it is declared and caught up, or else remove it",
     VERIFY_DAEMON_SETS: "verify the DaemonSet Pods, and restart the controller managers if needed",
     RECHECK_DAEMON_SETS: "verify the DaemonSet Pods again",
     UPDATE_PROXIES: "update the API proxy",
-    RESTART_COREDNS: "restart CoreDNS once",
+    RESTART_COREDNS: _SPREAD_DNS,
     UNLIST_MASTER: "take the node out of the add-ons' lists of masters",
 }
 
@@ -341,12 +343,14 @@ def _describe_adjustments(
     uncordons = adjustments.skipped_uncordon
     if verbose:
         lines += [f'skip the state "{state}"' for state in adjustments.skipped + uncordons]
-        lines += [f'run the state "{state}" once, {when}' for state in adjustments.deferred]
+        lines += [
+            f'skip the state "{state}", and {_SPREAD_DNS} {when}' for state in adjustments.deferred
+        ]
     else:
         if adjustments.skipped:
             lines.append("do not kill the controller managers")
         if adjustments.deferred:
-            lines.append(f"restart CoreDNS only once, {when}")
+            lines.append(f"{_SPREAD_DNS}, {when}")
         if uncordons:
             lines.append(
                 "keep the cordon" if stays_cordoned else "uncordon only after the verification"

@@ -125,7 +125,7 @@ def _describe_external_cordons(
             continue
         outcome = "; expand leaves it cordoned"
         if node_plan.adjustments.deferred:
-            outcome += ", and restarts CoreDNS in the first run after it is uncordoned"
+            outcome += ", and spreads CoreDNS in the first run after it is uncordoned"
         warnings += [problem.extend(outcome) for problem in health.find_cordon_problems(node_obj)]
     return warnings
 
