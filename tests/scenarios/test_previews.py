@@ -59,6 +59,14 @@ def test_node_that_can_never_leave_has_no_steps(cluster, command):
     assert "minion key" not in text and "Add the new" not in text
 
 
+def test_command_that_accepts_many_losses_is_printed_whole(cluster):
+    for number in range(60):
+        cluster.kube.put_pod(pod(f"pod-without-a-controller-{number}", ""), "w-1")
+    command = "remove_node w-1 dry_run=True"
+
+    assert cluster.run(command)["next_command"] in print_output(cluster, command)
+
+
 def test_steps_of_a_reboot_are_listed_once(cluster):
     text = print_output(cluster, "reboot_node '*' dry_run=True")
 
