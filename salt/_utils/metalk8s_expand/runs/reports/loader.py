@@ -31,6 +31,8 @@ INTERRUPTED_CODE = "run-interrupted"
 _NODE_PREFIX = re.compile(
     r"(?:[Nn]ode )?(?P<name>[a-z0-9](?:[a-z0-9.-]*[a-z0-9])?)(?:: | (?=is |was |lacks |has ))"
 )
+# The page may get it in the launcher's form.
+_REMOVAL_COMMAND = re.compile(r"metalk8s[_-]expand[. ]remove_node")
 # A report does not name its operation, but only that operation writes the key. A replacement also
 # has the key of a removal, so the first match counts.
 _OPERATIONS_BY_KEY = {
@@ -178,7 +180,7 @@ def _migrate(stored: Mapping[str, Any]) -> dict[str, Any]:
     data["nodes"] = [dict(node) for node in data.get("nodes", ())]
     steps = (step for node in data["nodes"] for step in node.get("steps", ()))
     data.setdefault("started", min((step.get("started", 0.0) for step in steps), default=0.0))
-    if "remove_node" in data.get("command", ""):
+    if _REMOVAL_COMMAND.search(data.get("command", "")):
         data.setdefault("plan", {})
     # Without their nodes, similar messages would be merged into one that names only the first.
     if "note_details" not in data:

@@ -34,6 +34,15 @@ def test_removal_is_identified_by_its_plan_or_its_command(missing):
     assert "Removal: 1 node removed" in render_html(stored)
 
 
+def test_argument_does_not_turn_a_reboot_into_a_removal():
+    stored = run_reports.removal()
+    del stored["plan"]
+    stored["command"] = "salt-run metalk8s_expand.reboot_node cp-2 sls=remove_node_cache"
+    stored["rebooted_nodes"] = ["cp-2"]
+
+    assert [node.outcome for node in load_report(stored).nodes] == ["rebooted"]
+
+
 @pytest.mark.parametrize("path", STORED_REPORTS, ids=lambda path: path.name)
 def test_report_of_an_earlier_release_renders_in_every_format(path):
     report = json.loads(path.read_text())
