@@ -363,7 +363,9 @@ class TestInfraNode:
     def test_refusal_fits_on_a_screen_and_leads_to_the_guide(self, cluster, arguments):
         text = show(cluster, f"remove_node infra-1 {arguments}")
 
-        assert sum(-(-len(line) // 80) or 1 for line in text.splitlines()) <= 24
+        # A preview has its plan above the refusal.
+        refusal = text.rpartition("Plan: ")[2]
+        assert sum(-(-len(line) // 80) or 1 for line in refusal.splitlines()) <= 24
         assert "docs/move-volume.md" in text
 
     def test_following_it_touches_no_tenant(self, cluster):

@@ -168,7 +168,7 @@ def test_command_knows_the_options_of_salt_run():
 def test_build_knows_the_arguments_that_signatures_do_not_show():
     importlib.import_module("metalk8s_expand.commands.replace_node")
 
-    assert launcher_files.NODE_ARGUMENTS == NODE_KEYS
+    assert set(launcher_files.NODE_ARGUMENTS) == set(NODE_KEYS)
     assert set(launcher_files.OPTIONAL_FLAGS) == set(list_optional_flags())
 
 

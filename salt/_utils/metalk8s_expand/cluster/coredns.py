@@ -34,7 +34,8 @@ def find_replica_to_move(kube: Kube) -> PodObject | None:
     """Return a replica if all of them share a node, although another one would take it."""
     replicas = _list_staying_replicas(kube)
     hosts = {pod["spec"].get("nodeName") for pod in replicas}
-    if len(replicas) < 2 or len(hosts) > 1 or not _count_free_nodes(kube, replicas):
+    shares_node = len(replicas) > 1 and len(hosts) == 1 and None not in hosts
+    if not shares_node or not _count_free_nodes(kube, replicas):
         return None
     # One that is down goes first, so that the last Ready replica stays.
     return min(replicas, key=is_up)

@@ -34,7 +34,12 @@ from metalk8s_expand.runs.context import RunContext, describe_failure
 from metalk8s_expand.runs.options import RunOptions
 from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH
 from metalk8s_expand.runs.reports.render import render_report
-from metalk8s_expand.runs.reports.report import OperationResult, PhaseLog, PhaseName
+from metalk8s_expand.runs.reports.report import (
+    OperationResult,
+    PhaseLog,
+    PhaseName,
+    describe_shrunk_etcd,
+)
 from metalk8s_expand.runs.reports.storage import (
     Attempt,
     is_saved,
@@ -227,6 +232,7 @@ def _execute(ctx: CommandContext, action: Action, settings: Settings, run: RunCo
             note = describe_failure("the collection of the cluster's final state", error)
             result = result.with_notes(note)
 
+    result = result.with_notes(*describe_shrunk_etcd(result.report, cluster))
     report = replace(result.report, elapsed=run.progress.elapsed())
     data = {
         **report.as_dict(),

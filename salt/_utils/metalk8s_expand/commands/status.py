@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from contextlib import closing, nullcontext
 from pathlib import Path
 
@@ -180,7 +181,7 @@ def stop(ctx: CommandContext, wait_s: float = 0) -> Result:
 
 
 def trees(ctx: CommandContext) -> Result:
-    library = Path(supported.__file__).resolve().parent
+    library = Path(sys.modules["metalk8s_expand"].__file__ or "").resolve().parent
     packaged, beside = library / "srv" / "salt", library / "srv" / "beside"
     guard = library / "pillar_guard"
     served = {

@@ -114,8 +114,8 @@ class Settings:
         scalars.text,
         "Image for the Pod test. It needs a shell, `wget`, and busybox's `httpd`, `nginx` or"
         " `socat`. The default works offline: on MetalK8s it is the nginx image of the node's API"
-        " proxy (or `metalk8s-utils` if that Pod is missing), and otherwise the `busybox` image in"
-        " `metalk8s:cluster:images`.",
+        " proxy (or MetalK8s's utility image if that Pod is missing), and otherwise the `busybox`"
+        " image in `metalk8s:cluster:images`.",
     )
     skip: tuple[str, ...] = ()
     thresholds: Thresholds = field(default_factory=Thresholds)

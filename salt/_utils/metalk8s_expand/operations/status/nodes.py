@@ -9,7 +9,7 @@ from metalk8s_expand.cluster.hosts import prepared_hosts
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.status.overview import Nodes
-from metalk8s_expand.operations.status.results import NodeState, NodeStatus, PreparedHost
+from metalk8s_expand.operations.status.results import NodeState, NodeSummary, PreparedHost
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels
 from metalk8s_expand.platform.messages import Notice, Text
 from metalk8s_expand.runs import unfinished
@@ -24,7 +24,7 @@ def judge_nodes(
     journal: JournalRecord | None,
     in_progress: Collection[str],
     now: float,
-) -> tuple[dict[str, NodeStatus], list[Notice]]:
+) -> tuple[dict[str, NodeSummary], list[Notice]]:
     """Return each node's status, and the unfinished work on nodes that no longer have one."""
     works = unfinished.select_open(journal, observed, declared)
     advice = unfinished.index_advice(works)
@@ -33,7 +33,7 @@ def judge_nodes(
         node, node_obj = declared.get(name), observed.get(name)
         state, problems = _judge(node, node_obj, name in in_progress, advice.get(name))
         node_roles = node.roles if node else roles.parse_roles(get_labels(observed[name]))
-        nodes[name] = NodeStatus(state, node_roles, node is not None, problems)
+        nodes[name] = NodeSummary(state, node_roles, node is not None, problems)
 
     others: list[Notice] = []
     for message in describe_unfinished(cluster, works, now):

@@ -20,8 +20,8 @@ from metalk8s_expand.deployments.health.verification import COREDNS
 from metalk8s_expand.operations.status.results import (
     ApiServers,
     Dns,
-    Etcd,
-    Lock,
+    EtcdSection,
+    LockSection,
     NodeCount,
     Overview,
     Section,
@@ -58,12 +58,12 @@ def read_overview(cluster: ClusterContext, nodes: Nodes, now: float) -> Overview
     kube, leases, etcd_client = cluster.kube, cluster.leases(), cluster.connect_etcd()
     masters = {name: each for name, each in nodes.items() if roles.has_role(each, roles.MASTER)}
     with ThreadPoolExecutor(max_workers=4) as pool:
-        etcd = pool.submit(_read_section, Etcd(), lambda: _read_etcd(etcd_client))
+        etcd = pool.submit(_read_section, EtcdSection(), lambda: _read_etcd(etcd_client))
         api_servers = pool.submit(
             _read_section, ApiServers(total=len(masters)), lambda: _read_api_servers(kube, masters)
         )
         dns = pool.submit(_read_section, Dns(), lambda: _read_dns(kube))
-        lock = pool.submit(_read_section, Lock(), lambda: _read_lock(leases, now))
+        lock = pool.submit(_read_section, LockSection(), lambda: _read_lock(leases, now))
 
     everyone, by_role = NodeCount(), {role: NodeCount() for role in roles.KNOWN}
     for node_obj in nodes.values():
@@ -114,10 +114,10 @@ def _read_section(blank: S, read: Callable[[], S]) -> S:
         return blank
 
 
-def _read_etcd(etcd: client.Etcd | None) -> Etcd:
+def _read_etcd(etcd: client.EtcdSection | None) -> EtcdSection:
     if etcd is None:
-        return Etcd(unknown="no Node with the etcd role has an address")
-    return Etcd(members=etcd.members())
+        return EtcdSection(unknown="no Node with the etcd role has an address")
+    return EtcdSection(members=etcd.members())
 
 
 def _read_api_servers(kube: Kube, masters: Nodes) -> ApiServers:
@@ -141,11 +141,11 @@ def _read_dns(kube: Kube) -> Dns:
     return Dns(ready=len(pods), wanted=health.count_replicas(deployment)[0], nodes=nodes)
 
 
-def _read_lock(leases: LeaseClient, now: float) -> Lock:
+def _read_lock(leases: LeaseClient, now: float) -> LockSection:
     lease = rules.parse_lease(leases.get())
     if lease is None or not lease.holder:
-        return Lock(held=False)
-    return Lock(
+        return LockSection(held=False)
+    return LockSection(
         held=True,
         run=lease.run,
         command=lease.command,

@@ -11,9 +11,9 @@ from metalk8s_expand.deployments.interface.traits import SaltenvData
 from metalk8s_expand.operations.status.results import (
     ApiServers,
     Dns,
-    Etcd,
+    EtcdSection,
     Health,
-    Lock,
+    LockSection,
     NodeState,
     Overview,
     PreparedHost,
@@ -127,7 +127,7 @@ def _describe_nodes(overview: Overview) -> Segment:
     return Segment(text, "good" if nodes.ready == nodes.total else "bad")
 
 
-def _describe_etcd(etcd: Etcd) -> Segment:
+def _describe_etcd(etcd: EtcdSection) -> Segment:
     if etcd.unknown:
         return Segment(f"unknown: {etcd.unknown}", "warn")
     data = etcd.as_dict()
@@ -162,7 +162,7 @@ def _describe_proxies(outdated: list[str]) -> Segment:
     return Segment("no update pending", "good")
 
 
-def _describe_lock(lock: Lock) -> Segment:
+def _describe_lock(lock: LockSection) -> Segment:
     if lock.unknown:
         return Segment(f"unknown: {lock.unknown}", "warn")
     if not lock.held:

@@ -36,7 +36,7 @@ class Section:
 
 
 @dataclass
-class Etcd(Section):
+class EtcdSection(Section):
     members: Sequence[Member] | None = None
 
     @property
@@ -74,7 +74,7 @@ class Dns(Section):
 
 
 @dataclass
-class Lock(Section):
+class LockSection(Section):
     held: bool | None = None
     run: str | None = None
     command: str | None = None
@@ -95,10 +95,10 @@ class NodeCount:
 class Overview:
     nodes: NodeCount
     roles: Mapping[str, NodeCount]
-    etcd: Etcd
+    etcd: EtcdSection
     api_servers: ApiServers
     dns: Dns
-    lock: Lock
+    lock: LockSection
     proxies_behind: list[str]
 
     def as_dict(self) -> Any:
@@ -126,7 +126,7 @@ class NodeState(StrEnum):
     TERMINATING = termination.STATE
 
 
-class NodeStatus(NamedTuple):
+class NodeSummary(NamedTuple):
     state: NodeState
     roles: Sequence[str]
     is_declared: bool
@@ -150,7 +150,7 @@ class PreparedHost(NamedTuple):
 class Status:
     overview: Overview
     # The declared nodes, and then the other Nodes.
-    nodes: Mapping[str, NodeStatus]
+    nodes: Mapping[str, NodeSummary]
     prepared_hosts: Mapping[str, PreparedHost]
     certificates: Mapping[str, ExpirySummary]
     warning_days: int

@@ -299,7 +299,11 @@ def trim(part, max_lines):
     part["cut"] = part["cut"] or dropped > 0
 
 
-if __name__ == "__main__":
-    print(MARK + json.dumps({"parts": collect_logs(json.loads(sys.argv[1]))}), flush=True)
+def main(arguments):
+    print(MARK + json.dumps({"parts": collect_logs(json.loads(arguments[0]))}), flush=True)
     # A thread may still hang.
     os._exit(0)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

@@ -23,7 +23,7 @@ from metalk8s_expand.platform.sanitize import redact_json, sanitize
 from metalk8s_expand.platform.script_source import assemble
 from metalk8s_expand.platform.ssh import process
 from metalk8s_expand.platform.ssh.diagnosis import build_error, diagnose, require_openssh
-from metalk8s_expand.platform.ssh.failures import SSHD_LOG, SSHFailure, Stage
+from metalk8s_expand.platform.ssh.failures import SSHD_LOG, LoginStage, SSHFailure
 from metalk8s_expand.platform.ssh.host_keys import HostKey, parse_offered_keys
 from metalk8s_expand.platform.ssh.login import GRACE_S, log_in
 from metalk8s_expand.platform.ssh.process import ProcessResult
@@ -192,7 +192,7 @@ def run(
         login = log_in(target, command, stdin, timeout, banner_timeout)
         if login.has_completed:
             return login.result
-        if login.stage is Stage.PROXY and login.result.elapsed >= banner_timeout:
+        if login.stage is LoginStage.PROXY and login.result.elapsed >= banner_timeout:
             # That time included the login to the jump host. If it is just slow, the host must not
             # look dead.
             login = log_in(target, command, stdin, timeout, timeout)
@@ -232,7 +232,10 @@ def _scan_with_ssh(target: Target, scan: Scan, config: Mapping[str, str], timeou
             saved += path.read_text(errors="replace")
         logins.append(login)
         # A host that lacks this type ends the key exchange at once. Other failures would recur.
-        if login.result.returncode is None or login.stage not in (Stage.KEY_EXCHANGE, Stage.LOGIN):
+        if login.result.returncode is None or login.stage not in (
+            LoginStage.KEY_EXCHANGE,
+            LoginStage.LOGIN,
+        ):
             break
     if keys := parse_offered_keys(saved):
         return replace(scan, keys=keys)

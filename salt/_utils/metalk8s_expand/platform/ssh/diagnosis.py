@@ -17,8 +17,8 @@ from metalk8s_expand.platform.ssh.failures import (
     KEY_REFUSED,
     KILLED,
     SSHD_LOG,
+    LoginStage,
     SSHFailure,
-    Stage,
     recognize,
 )
 from metalk8s_expand.platform.ssh.login import Login
@@ -52,7 +52,7 @@ def diagnose(target: Target, login: Login) -> SSHFailure:
         printed = sanitize(result.stdout, 80)
         return SSHFailure("command-time-out", f"{stage.value}: {killed}; it printed '{printed}'")
     problem = stage.value
-    if stage is Stage.HOST_KEY and (key := PRESENTED_KEY.search(login.log)):
+    if stage is LoginStage.HOST_KEY and (key := PRESENTED_KEY.search(login.log)):
         problem += f" ({sanitize(key[1], 200)})"
     outputs = (result.stderr, login.log, killed)
     failure = recognize(stage, "\n".join(outputs), _describe(problem, *outputs))
@@ -69,7 +69,9 @@ def check_private_key(path: str) -> SSHFailure | None:
     result = process.run_program(["ssh-keygen", "-y", "-P", "", "-f", path])
     if not result.returncode:
         return None
-    return recognize(Stage.KEY_FILE, result.stderr, _describe(Stage.KEY_FILE.value, result.stderr))
+    return recognize(
+        LoginStage.KEY_FILE, result.stderr, _describe(LoginStage.KEY_FILE.value, result.stderr)
+    )
 
 
 def _describe(problem: str, *outputs: str) -> str:

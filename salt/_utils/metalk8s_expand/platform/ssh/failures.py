@@ -21,7 +21,7 @@ KEY_REFUSED = "key-refused-or-user-unknown"
 KILLED = "gave up after"
 
 
-class Stage(Enum):
+class LoginStage(Enum):
     """Where a login ended. The value opens the error message."""
 
     START = "OpenSSH did not try to connect"
@@ -36,12 +36,12 @@ class Stage(Enum):
     SHELL = "the login shell did not run the command"
 
 
-class Row(NamedTuple):
+class Symptom(NamedTuple):
     cause: str
     # A template for ``SSHFailure.format_hint``. If it is empty, the cause's general hint applies.
     hint: Text
     # Without a stage, the caller detects the failure itself.
-    stage: Stage | None = None
+    stage: LoginStage | None = None
     # What to search the stage's output for. Named groups become values of the template.
     pattern: str = ""
 
@@ -74,184 +74,195 @@ _SILENCE_SHELL = "on the host, remove what prints this from ~{user}/.bashrc or /
 # A removal takes name-does-not-resolve, options-refused, time-out, no-route and ssh-failed as
 # signs of a dead host. They need evidence in the log, and must not appear after the stage PROXY.
 FAILURES = (
-    Row("openssh-missing", "install openssh-clients or openssh-client on the Salt master"),
-    Row(
+    Symptom("openssh-missing", "install openssh-clients or openssh-client on the Salt master"),
+    Symptom(
         "name-does-not-resolve",
         _suggest("correct ssh:host in the declaration, or add it to DNS", "getent hosts {host}"),
-        Stage.START,
+        LoginStage.START,
         rf"Could not resolve hostname|^debug\d: resolv(ing|e_host).*\s+{KILLED}",
     ),
-    Row("login-time-out", "", Stage.START, KILLED),
-    Row(
+    Symptom("login-time-out", "", LoginStage.START, KILLED),
+    Symptom(
         "options-refused",
         "correct what OpenSSH names, in the master's ssh_options or ssh configuration",
-        Stage.START,
+        LoginStage.START,
         r"^(?!debug)\S",
     ),
     # Of several addresses, the one that shows most life counts.
-    Row("connection-refused", _START_SSHD, Stage.CONNECT, "Connection refused"),
-    Row("time-out", _CHECK_HOST, Stage.CONNECT, "Connection timed out"),
-    Row(
+    Symptom("connection-refused", _START_SSHD, LoginStage.CONNECT, "Connection refused"),
+    Symptom("time-out", _CHECK_HOST, LoginStage.CONNECT, "Connection timed out"),
+    Symptom(
         "no-route",
         _suggest(f"{_CHECK_HOST}; show the route on the bootstrap node", "ip route get {host}"),
-        Stage.CONNECT,
+        LoginStage.CONNECT,
         r"to address (?P<host>\S+) port \d+: (No route|Network is|Host is down|Cannot assign)",
     ),
-    Row("login-time-out", "", Stage.CONNECT, KILLED),
-    Row("ssh-failed", _START_SSHD, Stage.PROXY, "open failed: connect failed: Connection refused"),
-    Row("ssh-failed", _CHECK_HOST, Stage.PROXY, "open failed: connect failed"),
-    Row(
+    Symptom("login-time-out", "", LoginStage.CONNECT, KILLED),
+    Symptom(
+        "ssh-failed",
+        _START_SSHD,
+        LoginStage.PROXY,
+        "open failed: connect failed: Connection refused",
+    ),
+    Symptom("ssh-failed", _CHECK_HOST, LoginStage.PROXY, "open failed: connect failed"),
+    Symptom(
         "ssh-failed",
         "lower ssh_parallel in the declaration to less than the jump host's MaxStartups",
-        Stage.PROXY,
+        LoginStage.PROXY,
         # The ssh for the host itself calls its peer UNKNOWN.
         r"Connection (closed|reset) by (?!UNKNOWN)\S+ port",
     ),
-    Row(
+    Symptom(
         "ssh-failed",
         "check that the jump host is up and forwards TCP, and that the master's ssh configuration"
         " has its user, key and host key, which do not come from the declaration",
-        Stage.PROXY,
+        LoginStage.PROXY,
     ),
-    Row("connection-closed", "", Stage.BANNER, "Exceeded MaxStartups|Not allowed at this time"),
-    Row(
+    Symptom(
+        "connection-closed", "", LoginStage.BANNER, "Exceeded MaxStartups|Not allowed at this time"
+    ),
+    Symptom(
         "banner-time-out",
         _suggest("check the host's load, and that the port is sshd's", "ss -ltnp sport = :{port}"),
-        Stage.BANNER,
+        LoginStage.BANNER,
         f"timed out during banner exchange|{KILLED}",
     ),
-    Row(
+    Symptom(
         "not-ssh",
         _suggest("set ssh:port to the port that the host shows", "sshd -T | grep -w ^port"),
-        Stage.BANNER,
+        LoginStage.BANNER,
         "banner line",
     ),
-    Row(
+    Symptom(
         "no-common-algorithm",
         "enable a current algorithm in the host's sshd_config or crypto policy",
-        Stage.KEY_EXCHANGE,
+        LoginStage.KEY_EXCHANGE,
         "Unable to negotiate",
     ),
-    Row(
+    Symptom(
         "key-exchange-time-out",
         _suggest("test the network's MTU on the bootstrap node", "ping -c 3 -M do -s 1472 {host}"),
-        Stage.KEY_EXCHANGE,
+        LoginStage.KEY_EXCHANGE,
         f"timed out|{KILLED}",
     ),
-    Row(
+    Symptom(
         "host-key-revoked",
         "replace the host's key, and put the new one in the declaration as ssh:host_key",
-        Stage.HOST_KEY,
+        LoginStage.HOST_KEY,
         "REVOKED HOST KEY",
     ),
-    Row(
+    Symptom(
         "host-key-changed",
         Hint("the host was reinstalled, or another machine has its address; ", _DECLARE_KEY),
-        Stage.HOST_KEY,
+        LoginStage.HOST_KEY,
         # OpenSSH also warns if it only knows keys of other types, which proves no change.
         r"(?s)found key type (\S+) in file.*The fingerprint for the \1 key sent",
     ),
-    Row("host-key-unknown", _DECLARE_KEY, Stage.HOST_KEY),
-    Row(
+    Symptom("host-key-unknown", _DECLARE_KEY, LoginStage.HOST_KEY),
+    Symptom(
         "key-file-missing",
         "correct ssh:key_path, or copy the private key to {key} on {key_machine}",
-        Stage.KEY_FILE,
+        LoginStage.KEY_FILE,
         ": (No such file or|Not a) directory",
     ),
-    Row(
+    Symptom(
         "key-file-unreadable",
         "on {key_machine}, let the user that runs the Salt master read {key}",
-        Stage.KEY_FILE,
+        LoginStage.KEY_FILE,
         ": Permission denied",
     ),
-    Row(
+    Symptom(
         "key-file-mode",
         _suggest("restrict the file on {key_machine}", "chmod 600 {key}"),
-        Stage.KEY_FILE,
+        LoginStage.KEY_FILE,
         ": bad permissions",
     ),
-    Row(
+    Symptom(
         "key-file-passphrase",
         _suggest(
             "set ssh:key_path to a key without a passphrase, or remove it on {key_machine}",
             "ssh-keygen -p -N '' -f {key}",
         ),
-        Stage.KEY_FILE,
+        LoginStage.KEY_FILE,
         ": incorrect passphrase",
     ),
-    Row("key-file-invalid", "set ssh:key_path to a private key, not a .pub file", Stage.KEY_FILE),
-    Row(
+    Symptom(
+        "key-file-invalid",
+        "set ssh:key_path to a private key, not a .pub file",
+        LoginStage.KEY_FILE,
+    ),
+    Symptom(
         KEY_REFUSED,
         _suggest(
             "as root on the host, reactivate the account",
             "chage --expiredate -1 --inactive -1 {user}",  # codespell:ignore chage
         ),
-        Stage.LOGIN,
+        LoginStage.LOGIN,
         "(?i)account has expired",
     ),
-    Row(
+    Symptom(
         KEY_REFUSED,
         'let {user} log in with a key alone: end the host\'s sshd_config with "Match User {user}",'
         ' "PubkeyAuthentication yes" and "AuthenticationMethods publickey", and reload sshd',
-        Stage.LOGIN,
+        LoginStage.LOGIN,
         r"Permission denied \((?![\w,@.-]*publickey)",
     ),
-    Row(
+    Symptom(
         KEY_REFUSED,
         _suggest(
             "correct ssh:user in the declaration, or add the master's public key to"
             " ~{user}/.ssh/authorized_keys on the host; print it on {key_machine}",
             "ssh-keygen -y -f {key}",
         ),
-        Stage.LOGIN,
+        LoginStage.LOGIN,
         r"Permission denied \(|Too many authentication failures",
     ),
-    Row(
+    Symptom(
         "login-time-out",
         _suggest("log in from the master to see what hangs", "{login_command} -v true"),
-        Stage.LOGIN,
+        LoginStage.LOGIN,
         f"timed out|{KILLED}",
     ),
-    Row("connection-closed", "look in sshd's log for MaxStartups, or for a ban of the master"),
-    Row("login-time-out", "", Stage.SESSION, KILLED),
-    Row("shell-runs-no-command", "", Stage.SESSION, "^debug1: Exit status 255"),
-    Row("connection-lost", "run the same command again", Stage.SESSION),
-    Row(
+    Symptom("connection-closed", "look in sshd's log for MaxStartups, or for a ban of the master"),
+    Symptom("login-time-out", "", LoginStage.SESSION, KILLED),
+    Symptom("shell-runs-no-command", "", LoginStage.SESSION, "^debug1: Exit status 255"),
+    Symptom("connection-lost", "run the same command again", LoginStage.SESSION),
+    Symptom(
         "command-time-out",
         _suggest("log in, and check the load and whether python3 or sudo hangs", "{login_command}"),
     ),
-    Row(
+    Symptom(
         "shell-runs-no-command",
         _suggest("set a new password as root on the host", "passwd {user}"),
-        Stage.SHELL,
+        LoginStage.SHELL,
         "(?i)Password change required|password has expired",
     ),
-    Row(
+    Symptom(
         "shell-runs-no-command",
         "in the declaration, set ssh:user to {other_user} and ssh:sudo to true",
-        Stage.SHELL,
+        LoginStage.SHELL,
         # Cloud images put a command that prints this into root's authorized_keys.
         r'Please login as the user "(?P<other_user>[\w.-]{1,32})"',
     ),
-    Row(
+    Symptom(
         "shell-runs-no-command",
         _suggest(
             "on the host, give {user} a login shell and no forced command", "getent passwd {user}"
         ),
-        Stage.SHELL,
+        LoginStage.SHELL,
     ),
-    Row("shell-noise", _SILENCE_SHELL),
-    Row("output-flood", _SILENCE_SHELL),
-    Row("no-python", _suggest("install Python 3 on the host", "dnf install python3")),
-    Row("python-too-old", "on the host, make a newer Python the python3 in the PATH of {user}"),
-    Row(
+    Symptom("shell-noise", _SILENCE_SHELL),
+    Symptom("output-flood", _SILENCE_SHELL),
+    Symptom("no-python", _suggest("install Python 3 on the host", "dnf install python3")),
+    Symptom("python-too-old", "on the host, make a newer Python the python3 in the PATH of {user}"),
+    Symptom(
         "no-temporary-space",
         _suggest("free up space on the host; list what uses it", "du -ahx {directory} | sort -h"),
     ),
-    Row("no-sudo", "install sudo on the host, or set ssh:user to root and ssh:sudo to false"),
-    Row("sudo-needs-password", _ALLOW_SUDO),
-    Row("sudo-requires-tty", _add_sudo_rule("exempt {user}", "Defaults:{user} '!requiretty'")),
-    Row("sudo-refused", _ALLOW_SUDO),
+    Symptom("no-sudo", "install sudo on the host, or set ssh:user to root and ssh:sudo to false"),
+    Symptom("sudo-needs-password", _ALLOW_SUDO),
+    Symptom("sudo-requires-tty", _add_sudo_rule("exempt {user}", "Defaults:{user} '!requiretty'")),
+    Symptom("sudo-refused", _ALLOW_SUDO),
 )
 HINTS = {row.cause: row.hint for row in FAILURES if row.hint}
 
@@ -283,7 +294,7 @@ class SSHFailure:
         return Hint(self.hint or HINTS[self.cause]).transform(lambda text: text.format_map(values))
 
 
-def recognize(stage: Stage, output: str, message: str) -> SSHFailure:
+def recognize(stage: LoginStage, output: str, message: str) -> SSHFailure:
     """Look ``output`` up in the table. What it does not list is no sign of a dead host."""
     for row in FAILURES:
         if row.stage is stage and (match := re.search(row.pattern, output, re.MULTILINE)):
@@ -292,4 +303,4 @@ def recognize(stage: Stage, output: str, message: str) -> SSHFailure:
 
 
 def explain_missing_command(message: str, output: str) -> SSHFailure:
-    return recognize(Stage.SHELL, output, message)
+    return recognize(LoginStage.SHELL, output, message)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.platform.ssh import process
-from metalk8s_expand.platform.ssh.failures import Stage
+from metalk8s_expand.platform.ssh.failures import LoginStage
 from metalk8s_expand.platform.ssh.process import ProcessResult
 from metalk8s_expand.platform.ssh.target import Target
 
@@ -27,13 +27,16 @@ LOG_OPTIONS = ("LogLevel=DEBUG3", "PermitLocalCommand=yes", f"LocalCommand=echo 
 # The line with which each stage begins, the latest first. Text that a host gets into the log can
 # therefore not make the host look silent.
 MILESTONES = (
-    (Stage.SESSION, "Authenticated to |debug1: Authentication succeeded"),
-    (Stage.LOGIN, "debug1: SSH2_MSG_NEWKEYS received"),
-    (Stage.HOST_KEY, "Host key verification failed"),
-    (Stage.KEY_EXCHANGE, "debug1: Remote protocol version "),
-    (Stage.BANNER, "debug1: Connection established|.*kex_exchange_identification: banner line"),
-    (Stage.PROXY, "debug1: Executing proxy "),
-    (Stage.CONNECT, "debug1: Connecting to "),
+    (LoginStage.SESSION, "Authenticated to |debug1: Authentication succeeded"),
+    (LoginStage.LOGIN, "debug1: SSH2_MSG_NEWKEYS received"),
+    (LoginStage.HOST_KEY, "Host key verification failed"),
+    (LoginStage.KEY_EXCHANGE, "debug1: Remote protocol version "),
+    (
+        LoginStage.BANNER,
+        "debug1: Connection established|.*kex_exchange_identification: banner line",
+    ),
+    (LoginStage.PROXY, "debug1: Executing proxy "),
+    (LoginStage.CONNECT, "debug1: Connecting to "),
 )
 # ssh logs the command, and since OpenSSH 10.0 also its own arguments. Both may have several lines,
 # but only the last line of a log entry ends with CR LF.
@@ -53,9 +56,9 @@ class Login:
         return self.result.returncode not in (SSH_ERROR, None)
 
     @property
-    def stage(self) -> Stage:
+    def stage(self) -> LoginStage:
         reached = (stage for stage, line in MILESTONES if re.search(f"(?m)^(?:{line})", self.log))
-        return Stage.SESSION if self.result.stdout else next(reached, Stage.START)
+        return LoginStage.SESSION if self.result.stdout else next(reached, LoginStage.START)
 
 
 def log_in(

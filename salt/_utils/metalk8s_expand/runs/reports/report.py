@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Any, TypedDict, cast
 
 from metalk8s_expand.cluster.etcd.members import Member
+from metalk8s_expand.cluster.etcd.quorum import compute_quorum
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.cordon import CORDON_TAINT, is_cordoned
 from metalk8s_expand.platform.console.formatting import format_count
@@ -27,8 +28,10 @@ from metalk8s_expand.platform.messages import (
     serialize_commands,
     serialize_details,
     serialize_texts,
+    to_notice,
 )
 from metalk8s_expand.platform.sanitize import sanitize_json
+from metalk8s_expand.runs.steps import StepName
 
 UNCHANGED_CODE = "node-unchanged"
 DEAD_PEERS_CODE = "dead-bgp-peers"
@@ -363,3 +366,21 @@ class OperationResult:
         return replace(
             self, report=replace(self.report, ok=False, retcode=error.retcode, error=error)
         )
+
+
+def describe_shrunk_etcd(
+    report: Report, cluster: Mapping[str, ClusterStateData | None]
+) -> list[Notice]:
+    """Tell an operator who has not read the plan that etcd now has fewer voters."""
+    before, after = _count_voters(cluster["before"]), _count_voters(cluster["after"])
+    steps = {step.name for node in report.nodes for step in node.steps if step.ok}
+    # A resumed run may start after the member has left, so an even number counts too.
+    if StepName.MEMBER not in steps or not after or (0 < before <= after and after % 2):
+        return []
+    voters = format_count(after, "voter")
+    return [to_notice(f"etcd now has {voters}, and needs {compute_quorum(after)} for a quorum")]
+
+
+def _count_voters(state: ClusterStateData | None) -> int:
+    members = state["etcd"] if state else None
+    return sum(not member["learner"] for member in members or ())

@@ -8,7 +8,7 @@ import mock
 import pytest
 
 from metalk8s_expand.commands import exclusive_run
-from metalk8s_expand.operations.preflight import hosts
+from metalk8s_expand.operations.preflight import hosts, trials
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.runs.steps import HOST_CHECKS
 from tests.fakes.pods import pod
@@ -398,7 +398,7 @@ def test_report_has_the_time_of_the_host_checks(cluster, scenario):
         cluster.wait(7)
         return []
 
-    with mock.patch.object(hosts, "run_deployment_checks", check_slowly):
+    with mock.patch.object(trials, "run_deployment_checks", check_slowly):
         report = cluster.run(scenario.set_up(cluster))
     steps = [step for node in report["nodes"] for step in node["steps"]]
     assert [round(step["elapsed"]) for step in steps if step["name"] == HOST_CHECKS] == [7]

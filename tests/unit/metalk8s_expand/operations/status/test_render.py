@@ -9,9 +9,9 @@ from metalk8s_expand.operations.status.render import render_configuration, rende
 from metalk8s_expand.operations.status.results import (
     ApiServers,
     Dns,
-    Etcd,
+    EtcdSection,
     Health,
-    Lock,
+    LockSection,
     NodeCount,
     Overview,
 )
@@ -21,10 +21,10 @@ from tests.fakes.etcd_members import voter
 GOOD = Overview(
     nodes=NodeCount(1, 1),
     roles={"master": NodeCount(1, 1)},
-    etcd=Etcd(members=[voter(1, is_leader=True, db_size=1)]),
+    etcd=EtcdSection(members=[voter(1, is_leader=True, db_size=1)]),
     api_servers=ApiServers(total=1, answering=["cp-1"]),
     dns=Dns(ready=2, wanted=2, nodes=["cp-1"]),
-    lock=Lock(held=False),
+    lock=LockSection(held=False),
     proxies_behind=[],
 )
 FLEET = [f"w-{number}" for number in range(0, 5000, 2)]
@@ -34,15 +34,15 @@ FLEET = [f"w-{number}" for number in range(0, 5000, 2)]
     ("change", "row"),
     [
         ({"nodes": NodeCount(5, 4)}, "nodes"),
-        ({"etcd": Etcd(members=[voter(1, alarms=(Alarm(1, "NOSPACE"),))])}, "etcd"),
-        ({"etcd": Etcd(unknown="403\x1b")}, "etcd"),
+        ({"etcd": EtcdSection(members=[voter(1, alarms=(Alarm(1, "NOSPACE"),))])}, "etcd"),
+        ({"etcd": EtcdSection(unknown="403\x1b")}, "etcd"),
         ({"api_servers": ApiServers(total=1, missing=["cp-1"])}, "API servers"),
         ({"api_servers": ApiServers()}, "API servers"),
         ({"dns": Dns(ready=0, wanted=2)}, "DNS"),
         ({"dns": Dns(ready=1, wanted=2, nodes=["cp-1"])}, "DNS"),
         ({"proxies_behind": FLEET}, "API proxies"),
-        ({"lock": Lock(held=True, alive=False, command="\x1b")}, "lock"),
-        ({"lock": Lock(unknown="403")}, "lock"),
+        ({"lock": LockSection(held=True, alive=False, command="\x1b")}, "lock"),
+        ({"lock": LockSection(unknown="403")}, "lock"),
     ],
 )
 def test_only_the_row_that_is_wrong_is_shown(change, row):

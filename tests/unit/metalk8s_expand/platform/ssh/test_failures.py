@@ -10,7 +10,7 @@ from metalk8s_expand.operations.removal.host_reset import NO_RESPONSE_CAUSES
 from metalk8s_expand.platform.messages import Hint
 from metalk8s_expand.platform.ssh import process
 from metalk8s_expand.platform.ssh.diagnosis import build_error, diagnose
-from metalk8s_expand.platform.ssh.failures import FAILURES, HINTS, Row, SSHFailure, Stage
+from metalk8s_expand.platform.ssh.failures import FAILURES, HINTS, LoginStage, SSHFailure, Symptom
 from metalk8s_expand.platform.ssh.login import Login, log_in
 from metalk8s_expand.platform.ssh.process import ProcessResult
 from metalk8s_expand.platform.ssh.target import Target
@@ -24,7 +24,7 @@ BANNER_LINE = "debug1: kex_exchange_identification: banner line 0: "
 
 
 @pytest.mark.parametrize("row", FAILURES, ids=lambda row: row.cause)
-def test_hint_is_filled_in(row: Row) -> None:
+def test_hint_is_filled_in(row: Symptom) -> None:
     failure = SSHFailure(row.cause, "x", row.hint, {"other_user": "u"})
     hint = failure.format_hint(TARGET)
     assert build_error(TARGET, failure).hint == hint, "a part of it looks like a secret"
@@ -34,7 +34,7 @@ def test_hint_is_filled_in(row: Row) -> None:
 
 def test_host_that_has_responded_is_never_silent() -> None:
     stages = {row.stage for row in FAILURES if row.cause in NO_RESPONSE_CAUSES}
-    assert stages == {None, Stage.START, Stage.CONNECT, Stage.PROXY}
+    assert stages == {None, LoginStage.START, LoginStage.CONNECT, LoginStage.PROXY}
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from statistics import median_high, median_low
 
 from metalk8s_expand.cluster.config.preflight import CheckName
 from metalk8s_expand.cluster.nodes import presence
@@ -211,7 +210,9 @@ def _list_node_identifiers(node: ExistingNode) -> Iterator[tuple[CheckName, str 
 def _compute_median_skew(hosts: Sequence[CheckContext]) -> float | None:
     """Of two middle values, take the one that is closer to the master's clock."""
     skews = [time - host.now for host in hosts if (time := host.facts.get("time")) is not None]
-    return min(median_low(skews), median_high(skews), key=abs) if skews else None
+    skews.sort()
+    middle = skews[(len(skews) - 1) // 2 : len(skews) // 2 + 1]
+    return min(middle, key=abs, default=None)
 
 
 def check_renamed(host: CheckContext) -> CheckFailure | None:

@@ -255,6 +255,10 @@ def _describe_taken_name(host: CheckContext, node: ExistingNode, found: str) -> 
             " permanently gone or was reinstalled; in that case: ",
             build_command("remove_node", host.name, force=True),
         )
+        if not host.node.arguments:
+            # That removal is no way out while the other machine runs.
+            replacement = build_command("replace_node", host.name)
+            hint = Hint(hint, "; or to replace it with this host: ", replacement)
     wanted = "a new name, or the name of this host"
     return CheckFailure(found, wanted, hint, code="stale-node-name-taken")
 
