@@ -36,10 +36,11 @@ def fetch(port: int, timeout: float = GENEROUS_S, **ssh: Any) -> dict[str, Any]:
         "ssh": {"host": "behind", "port": port, **ssh},
     }
     pillar = {"defaults": {"version": "2.0"}, "ssh_timeout": int(timeout), "nodes": {"w-1": entry}}
+    opts = {"cachedir": "/nonexistent"}
     context = mock.Mock(
         read_raw_declaration=lambda: (settings.parse(pillar), {"w-1": entry}),
-        opts={"cachedir": "/nonexistent"},
-        cluster=mock.Mock(minions=FakeMinions, ssh=SshClient),
+        opts=opts,
+        cluster=mock.Mock(opts=opts, minions=FakeMinions, ssh=SshClient),
         render=lambda _, data: data,
     )
     return host_keys(context)
