@@ -114,7 +114,7 @@ def _read_section(blank: S, read: Callable[[], S]) -> S:
         return blank
 
 
-def _read_etcd(etcd: client.EtcdSection | None) -> EtcdSection:
+def _read_etcd(etcd: client.Etcd | None) -> EtcdSection:
     if etcd is None:
         return EtcdSection(unknown="no Node with the etcd role has an address")
     return EtcdSection(members=etcd.members())

@@ -107,8 +107,8 @@ def check_address(host: CheckContext) -> Failures:
     addresses = host.facts.get("addresses")
     if addresses is None:
         # Without them, no check could tell a wrong address, a dead link or a renamed node.
-        hint = suggest_as_root("ip -json address", "install iproute if it is missing; to test it")
-        yield CheckFailure("ip does not list the host's addresses", declared, hint)
+        test = suggest_as_root("ip -json address", "install iproute if it is missing; to test it")
+        yield CheckFailure("ip does not list the host's addresses", declared, test)
         return
     if declared not in addresses:
         parsed = [ip for ip in map(parse_address, addresses) if ip]
