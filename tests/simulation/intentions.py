@@ -166,6 +166,11 @@ class Intentions:
             is_declared_there = host and host[0] == self._cluster.addresses.get(name)
             self._removed.setdefault(name, host if is_declared_there else None)
 
+    def note_kill(self):
+        """Learn that the last command was killed, while no operator was watching its outcome."""
+        if self._named:
+            self._possibly_replaced |= self._unwanted
+
     def note_outcome(self, outcome):
         cluster = self._cluster
         self._note_reboot_outcome(outcome)
