@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 
+import mock
 import pytest
 
+from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.salt import cache
 from tests.simulation.cluster import METALK8S
 from tests.simulation.machines import MINION
@@ -138,6 +140,23 @@ def test_minion_that_does_not_start_is_installed_again(operator, site):
     assert "minion-unresponsive" in failed.codes
     assert operator.run(failed.error_advice[0]).exit_code == 0
     assert [job.node for job in site.preparations[2:]] == ["w-2"]
+
+
+def test_slow_host_waits_again_if_its_node_is_rejected(operator, site):
+    site.declare("w-4")
+    site.minions.delays["w-4"] = 12
+    send = site.send
+
+    def reject_node(request, serve, is_change=False, **options):
+        if request == "POST /api/v1/nodes" and is_change:
+            raise UnreachableError("the API server has rejected the Node")
+        return send(request, serve, is_change, **options)
+
+    with mock.patch.object(site, "send", reject_node):
+        assert not site.run("expand w-4")["ok"]
+
+    assert is_waiting(site, "w-4")
+    assert operator.run("expand w-4").exit_code == 0
 
 
 def test_failed_preparation_is_not_trusted_either(site):

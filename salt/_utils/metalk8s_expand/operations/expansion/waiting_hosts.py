@@ -212,7 +212,8 @@ def suspend(run: RunContext, settings: Settings) -> list[Notice]:
         if prepared_hosts.has_record(cluster, name) and cluster.keys().is_accepted(name)
     ]
     # The next run has to ask the minion whether its job is still running.
-    busy = [name for name in trusted if name in run.busy or run.journal.record.get(name).step]
+    with_job = {name for name, step in run.journal.record.steps.items() if step.job}
+    busy = [name for name in trusted if name in run.busy or name in with_job]
     warnings = list(map(prepared_hosts.describe_trusted, busy))
     if idle := sorted(set(trusted).difference(busy)):
         run.progress("", StepName.PREPARE, f"stopping the minions of {format_first_names(idle)}")
