@@ -25,24 +25,23 @@ def find_queue_problems(opts: Mapping[str, Any], kube: Kube, now: float) -> list
 
 def predict_early_joins(opts: Mapping[str, Any], kube: Kube, names: Sequence[str]) -> list[Notice]:
     """Warn if a request could add these hosts before their maintenance window."""
+    if not names:
+        return []
     messages = []
     # The reactor may also name our file by its path on the master.
-    if names and "/metalk8s_expand_add.sls" in str(opts.get("reactor")):
+    if "/metalk8s_expand_add.sls" in str(opts.get("reactor")):
         messages.append(
             f"the reactor is on, so an event from any minion can add {format_first_names(names)}"
             " before you run expand; to prevent that, turn it off with install --no-reactor"
         )
-    if names and (queued := sorted(read_requests(kube).keys() & set(names))):
+    if queued := sorted(read_requests(kube).keys() & set(names)):
         messages.append(f"queued requests add {format_first_names(queued)} when work runs next")
     return [Notice("may-join-early", message) for message in messages]
 
 
-def _list_reactor_files(opts: Mapping[str, Any]) -> list[tuple[str, str]]:
-    return sorted(set(_REACTOR_FILE.findall(str(opts.get("reactor")))))
-
-
 def _find_missing_reactor_files(opts: Mapping[str, Any]) -> Iterator[Notice]:
-    for path, named_saltenv in _list_reactor_files(opts):
+    references = set(_REACTOR_FILE.findall(str(opts.get("reactor"))))
+    for path, named_saltenv in sorted(references):
         saltenv = named_saltenv or "base"
         try:
             if not FileServer(opts).has_file(path, saltenv):
