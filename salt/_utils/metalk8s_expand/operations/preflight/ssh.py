@@ -12,7 +12,7 @@ from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.platform.ssh import process, thin
 from metalk8s_expand.platform.ssh.diagnosis import build_error
-from metalk8s_expand.platform.ssh.failures import SSHFailure, explain_missing_command
+from metalk8s_expand.platform.ssh.failures import LoginStage, SSHFailure, recognize
 from metalk8s_expand.platform.ssh.target import Target
 
 if TYPE_CHECKING:
@@ -95,7 +95,7 @@ def _check_host(client: SshClient, target: Target, timeout: float) -> ReachableH
             f"the shell exited with {result.returncode} and did not run the command;"
             f" it printed: {sanitize(output, 500)}"
         )
-        raise build_error(target, explain_missing_command(message, output))
+        raise build_error(target, recognize(LoginStage.SHELL, output, message))
     interpreter, has_sudo_failed, output = sanitize(match[1]), match[2], match[3]
     version = ".".join(re.findall(r"[0-9]{1,9}", output.partition(")")[0]))
     stderr = result.stderr.strip()

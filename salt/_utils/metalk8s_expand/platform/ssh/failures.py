@@ -90,7 +90,13 @@ FAILURES = (
     ),
     # Of several addresses, the one that shows most life counts.
     Symptom("connection-refused", _START_SSHD, LoginStage.CONNECT, "Connection refused"),
-    Symptom("time-out", _CHECK_HOST, LoginStage.CONNECT, "Connection timed out"),
+    Symptom(
+        "time-out",
+        _CHECK_HOST,
+        LoginStage.CONNECT,
+        # The last three come from a firewall rule or a route that fences the host.
+        r"Connection timed out|port \d+: (Operation not permitted|Permission denied|Invalid arg)",
+    ),
     Symptom(
         "no-route",
         _suggest(f"{_CHECK_HOST}; show the route on the bootstrap node", "ip route get {host}"),
@@ -300,7 +306,3 @@ def recognize(stage: LoginStage, output: str, message: str) -> SSHFailure:
         if row.stage is stage and (match := re.search(row.pattern, output, re.MULTILINE)):
             return SSHFailure(row.cause, message, row.hint, match.groupdict())
     return SSHFailure("connection-closed", message)
-
-
-def explain_missing_command(message: str, output: str) -> SSHFailure:
-    return recognize(LoginStage.SHELL, output, message)

@@ -45,12 +45,15 @@ def test_host_that_has_responded_is_never_silent() -> None:
         (f"{FAILED}Connection refused\n{FAILED}Connection timed out\n", 255, "connection-refused"),
         (f"{FAILED}Connection timed out\n{CONNECTED}", None, "banner-time-out"),
         (PROXY, None, "ssh-failed"),
-        # The master is overloaded, its disk is full, or its own firewall is in the way.
+        # The operator has fenced the host with a firewall rule, or a prohibit or blackhole route.
+        (f"{FAILED}Operation not permitted\n", 255, "time-out"),
+        (f"{FAILED}Permission denied\n", 255, "time-out"),
+        (f"{FAILED}Invalid argument\n", 255, "time-out"),
+        # The master is overloaded, or its disk is full.
         ("", None, "login-time-out"),
         (CONNECTING, None, "login-time-out"),
         ("", 255, "connection-closed"),
         (CONNECTING, 255, "connection-closed"),
-        (f"{FAILED}Operation not permitted\n", 255, "connection-closed"),
         # The host sends text.
         (f"{CONNECTED}{BANNER_LINE}x\n{FAILED}No route to host\n", 255, "not-ssh"),
         (f"{PROXY}{BANNER_LINE}Exceeded MaxStartups\n", 255, "connection-closed"),
