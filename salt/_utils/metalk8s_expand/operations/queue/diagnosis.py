@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
+from urllib.parse import parse_qsl, urlsplit
 
 from metalk8s_expand.operations.queue.store import read_requests
 from metalk8s_expand.platform.console.formatting import format_first_names
@@ -15,8 +15,7 @@ from metalk8s_expand.platform.salt.file_server import FileServer
 
 # The documented schedule runs the worker every minute.
 MAX_PICKUP_DELAY_S = 600.0
-# Our file and its saltenv, wherever they stand in the nested lists of the option ``reactor``.
-_REACTOR_FILE = re.compile(r"salt://([^\s']+/metalk8s_expand_add\.sls)(?:\?saltenv=([^'&]+))?")
+REACTOR_FILE = "/metalk8s_expand_add.sls"
 
 
 def find_queue_problems(opts: Mapping[str, Any], kube: Kube, now: float) -> list[Notice]:
@@ -28,8 +27,7 @@ def predict_early_joins(opts: Mapping[str, Any], kube: Kube, names: Sequence[str
     if not names:
         return []
     messages = []
-    # The reactor may also name our file by its path on the master.
-    if "/metalk8s_expand_add.sls" in str(opts.get("reactor")):
+    if _list_reactions(opts.get("reactor")):
         messages.append(
             f"the reactor is on, so an event from any minion can add {format_first_names(names)}"
             " before you run expand; to prevent that, turn it off with install --no-reactor"
@@ -39,10 +37,20 @@ def predict_early_joins(opts: Mapping[str, Any], kube: Kube, names: Sequence[str
     return [Notice("may-join-early", message) for message in messages]
 
 
+def _list_reactions(option: object) -> set[str]:
+    """Return each URL or local path of our file in the nested lists of the option ``reactor``."""
+    if isinstance(option, Mapping):
+        option = list(option.values())
+    if isinstance(option, list):
+        return {reaction for item in option for reaction in _list_reactions(item)}
+    return {option} if isinstance(option, str) and REACTOR_FILE in option else set()
+
+
 def _find_missing_reactor_files(opts: Mapping[str, Any]) -> Iterator[Notice]:
-    references = set(_REACTOR_FILE.findall(str(opts.get("reactor"))))
-    for path, named_saltenv in sorted(references):
-        saltenv = named_saltenv or "base"
+    for url in map(urlsplit, sorted(_list_reactions(opts.get("reactor")))):
+        if url.scheme != "salt":
+            continue
+        path, saltenv = url.netloc + url.path, dict(parse_qsl(url.query)).get("saltenv", "base")
         try:
             if not FileServer(opts).has_file(path, saltenv):
                 yield to_notice(
