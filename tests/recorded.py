@@ -15,6 +15,8 @@ _DIFFERS = (
     (r"-[a-z0-9]{8,10}-[a-z0-9]{5}\b", "-POD"),
     (r"\b\d{20}\b", "JOB"),
     (r"\b\d{14}\b", "RUN"),
+    # The quotes of a digest that looks like a number.
+    (r"\"plan='(\w+)'\"", r"plan=\1"),
     (r"\b(?=[a-f]*\d)[0-9a-f]{12,}\b", "DIGEST"),
     (r"\b([a-z0-9-]+)_\d+_[0-9a-f]{8}\b", r"\1_PROCESS"),
     (r"(?<![\w.])\d+\.\d+(?=(?:ms|µs|s)?(?![\w.]))", "NUMBER"),

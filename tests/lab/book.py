@@ -94,7 +94,7 @@ class Reader:
     def __init__(self, shells: ExitStack) -> None:
         self._stack = shells
         self._shells: dict[str, Shell] = {}
-        self._digest = ""
+        self._approval = ""
 
     def follow(self, block: Block) -> None:
         """Type the commands of a snippet, or put its configuration in place."""
@@ -116,12 +116,13 @@ class Reader:
         output = ""
         for number, command in enumerate(block.commands, 1):
             expected_code = block.mark.code if number == len(block.commands) else 0
-            text = command.text.replace("plan=DIGEST", f"plan={self._digest}")
+            text = command.text.replace("plan=DIGEST", self._approval)
             result = self._shell(command.where or "bootstrap").type(text)
             # Progress precedes the result.
             output += result.stderr + result.stdout
-            if digests := re.findall(r"plan=([0-9a-f]{12})", result.stdout):
-                self._digest = digests[-1]
+            # A digest that looks like a number is printed in quotes.
+            if approvals := re.findall(r""""?plan='?[0-9a-f]{12}['"]*""", result.stdout):
+                self._approval = approvals[-1]
             assert result.code == expected_code, (
                 f"{block}: {text} ended with {result.code}\n{output}"
             )

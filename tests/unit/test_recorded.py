@@ -12,6 +12,7 @@ from tests.recorded import words
     [
         ("run 20261122195023 succeeded after 0.5 s", "run 20261129090824 succeeded after 12.1 s"),
         ("plan=4459131087e3", "plan=8f330a9b9a02"),
+        ("\"plan='268611842579'\"", "plan=8f330a9b9a02"),
         ("lookup_jid 20261123015443123456", "lookup_jid 20261129015443000000"),
         ("bootstrap_4711_9f3c2a10   12m", "bootstrap_18_00000000    3m5s"),
         ("since 2026-11-22T19:47:00.120931Z,", "since 2026-11-29T01:00:00.5Z,"),
