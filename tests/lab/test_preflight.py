@@ -193,7 +193,8 @@ FAULTS = [
     Fault("links", "has the MTU 1300", separate_workload_plane("ip link set work0 mtu 1300 up; ip link set work1 up; sleep 2"), "warning"),
     Fault("firewall", "the chain ip filter FORWARD drops the traffic of Pods", faults.iptables("worker-1", "-P FORWARD DROP"), always=True),
     Fault("firewall", "TCP 6443: connection timed out", faults.firewall("cp-1", "input", "tcp dport 6443 drop"), nodes=("cp-1",)),
-    Fault("firewall", "TCP 10250: connection refused",
+    # The kernel limits the rate of its rejections, so the last attempt is refused or times out.
+    Fault("firewall", "TCP 10250: connection ",
           faults.iptables("worker-1", "-A INPUT -s 192.0.2.0/24 -j ACCEPT", "-A INPUT -p tcp -m multiport --dports 10250 -j REJECT")),
     Fault("firewall", "may drop the traffic of Pods", faults.firewall("worker-1", "forward", "policy drop; meta mark 1 accept"), "unknown"),
     Fault("firewall", "TCP 10250: connection timed out", faults.firewall("worker-1", "input", CLOSED), always=True),
