@@ -121,7 +121,7 @@ class Reader:
             # Progress precedes the result.
             output += result.stderr + result.stdout
             # A digest that looks like a number is printed in quotes.
-            if approvals := re.findall(r""""?plan='?[0-9a-f]{12}['"]*""", result.stdout):
+            if approvals := re.findall(r"\"?plan='?[0-9a-f]{12}['\"]*", result.stdout):
                 self._approval = approvals[-1]
             assert result.code == expected_code, (
                 f"{block}: {text} ended with {result.code}\n{output}"

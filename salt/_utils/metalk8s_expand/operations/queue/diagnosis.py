@@ -27,7 +27,7 @@ def predict_early_joins(opts: Mapping[str, Any], kube: Kube, names: Sequence[str
     if not names:
         return []
     messages = []
-    if _list_reactions(opts.get("reactor")):
+    if _find_reactor_files(opts.get("reactor")):
         messages.append(
             f"the reactor is on, so an event from any minion can add {format_first_names(names)}"
             " before you run expand; to prevent that, turn it off with install --no-reactor"
@@ -37,20 +37,23 @@ def predict_early_joins(opts: Mapping[str, Any], kube: Kube, names: Sequence[str
     return [Notice("may-join-early", message) for message in messages]
 
 
-def _list_reactions(option: object) -> set[str]:
+def _find_reactor_files(option: object) -> set[str]:
     """Return each URL or local path of our file in the nested lists of the option ``reactor``."""
     if isinstance(option, Mapping):
         option = list(option.values())
     if isinstance(option, list):
-        return {reaction for item in option for reaction in _list_reactions(item)}
+        return {reference for item in option for reference in _find_reactor_files(item)}
     return {option} if isinstance(option, str) and REACTOR_FILE in option else set()
 
 
 def _find_missing_reactor_files(opts: Mapping[str, Any]) -> Iterator[Notice]:
-    for url in map(urlsplit, sorted(_list_reactions(opts.get("reactor")))):
+    for reference in sorted(_find_reactor_files(opts.get("reactor"))):
+        url = urlsplit(reference)
         if url.scheme != "salt":
             continue
-        path, saltenv = url.netloc + url.path, dict(parse_qsl(url.query)).get("saltenv", "base")
+        # A salt:// URL has no host: that part is the first directory of its path.
+        path = url.netloc + url.path
+        saltenv = dict(parse_qsl(url.query)).get("saltenv", "base")
         try:
             if not FileServer(opts).has_file(path, saltenv):
                 yield to_notice(

@@ -94,8 +94,9 @@ FAILURES = (
         "time-out",
         _CHECK_HOST,
         LoginStage.CONNECT,
-        # The last three come from a firewall rule or a route that fences the host.
-        r"Connection timed out|port \d+: (Operation not permitted|Permission denied|Invalid arg)",
+        "Connection timed out"
+        # These come from a firewall rule or a route that fences the host.
+        r"|port \d+: (Operation not permitted|Permission denied|Invalid argument)",
     ),
     Symptom(
         "no-route",
