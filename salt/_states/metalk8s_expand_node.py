@@ -3,8 +3,8 @@ Verify and uncordon Node objects. An orchestration applies these states on the m
 """
 
 from metalk8s_expand.cluster import context
+from metalk8s_expand.cluster.health import verification
 from metalk8s_expand.commands.boundary import state_boundary
-from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.standalone import proxies
 from metalk8s_expand.loader import detect_mixed_installation
 from metalk8s_expand.operations.registration import node_registration

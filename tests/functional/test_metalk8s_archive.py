@@ -26,6 +26,11 @@ import yaml
 from salt.exceptions import CommandExecutionError
 
 from bundle import build_3002, thin_plugins
+from metalk8s_expand.cluster.health import pod_network
+from metalk8s_expand.cluster.nodes.manifest import (
+    APPLIED_VERSION_ANNOTATION,
+    IN_PROGRESS_ANNOTATION,
+)
 from metalk8s_expand.deployments.metalk8s import deployment, proxies, releases
 from metalk8s_expand.operations.expansion.failure_hints import explain_failure
 from metalk8s_expand.platform.salt.orchestration_result import find_first_failure
@@ -307,7 +312,7 @@ def test_adjusted_deployment_disturbs_nothing(results: Any, name: str) -> None:
     assert {each["target"] for each in patches} <= {f"api/v1/nodes/{NEW}"}
     cordons = [each["spec"]["unschedulable"] for each in patches if "spec" in each]
     assert cordons == ([True] if name == "new" else [])
-    for annotation in (releases.IN_PROGRESS_ANNOTATION, releases.APPLIED_VERSION_ANNOTATION):
+    for annotation in (IN_PROGRESS_ANNOTATION, APPLIED_VERSION_ANNOTATION):
         assert (annotation in json.dumps(patches)) == is_since(133, 0, 14)
 
 
@@ -376,10 +381,10 @@ def test_names_are_those_of_the_release() -> None:
 
     add_ons = Path(ARCHIVE, "salt/metalk8s/addons")
     monitor = "".join(path.read_text() for path in add_ons.glob("node-[pw]*/deployed/*.sls"))
-    newer, older = releases.NETWORK_CONDITIONS
+    newer, older = pod_network.NETWORK_CONDITIONS
     assert (newer in monitor) == is_since(133, 0, 15)
     assert (older in monitor) == (is_since(133, 0, 12) and not is_since(133, 0, 15))
-    assert (releases.NETWORK_TAINT in monitor) == is_since(133, 0, 13)
+    assert (pod_network.NETWORK_TAINT in monitor) == is_since(133, 0, 13)
 
 
 def build_failure(minion_return: object) -> dict[str, Any]:

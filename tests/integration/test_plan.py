@@ -19,8 +19,8 @@ from saltfactories.manager import FactoriesManager
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.members import Member
+from metalk8s_expand.cluster.health import verification
 from metalk8s_expand.cluster.nodes import manifest
-from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.platform.errors import ConflictError, UnreachableError
 from tests.fakes.etcd_members import FakeEtcd
 from tests.integration.apiserver import ApiServer

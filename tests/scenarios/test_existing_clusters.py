@@ -6,8 +6,8 @@ import mock
 import pytest
 import yaml
 
+from metalk8s_expand.cluster.health.pod_network import NETWORK_TAINT
 from metalk8s_expand.cluster.nodes import ssh_annotations
-from metalk8s_expand.deployments.metalk8s.releases import NETWORK_TAINT
 from tests.fakes.nodes import write_labels
 from tests.simulation import situations
 from tests.simulation.cluster import SPARE_ADDRESS

@@ -4,11 +4,10 @@ import json
 
 import pytest
 
+from metalk8s_expand.cluster.health import monitor_peers, pod_network
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned
 from metalk8s_expand.cluster.nodes.manifest import HOSTNAME_LABEL
 from metalk8s_expand.cluster.workloads.drain_rules import MIRROR_ANNOTATION
-from metalk8s_expand.deployments.health import monitor_peers
-from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.operations.reboot.plan import REQUEST_LIFETIME_S
 from metalk8s_expand.runs.journal import record
 from tests.fakes.pods import EMPTY, pod
@@ -371,7 +370,7 @@ def test_workers_only_overlap_if_no_workload_stays_on_one(operator, cluster, is_
 def list_as_peers(cluster):
     data = {"peers": "".join(f"{name} 192.0.2.1\n" for name in cluster.kube.nodes_by_name)}
     peers = {"metadata": {"name": monitor_peers.CONFIG_MAP}, "data": data}
-    cluster.kube.put(CONFIG_MAPS.format(releases.MONITOR_NAMESPACE), peers)
+    cluster.kube.put(CONFIG_MAPS.format(pod_network.MONITOR_NAMESPACE), peers)
 
 
 def test_network_monitor_limits_how_many_nodes_are_down(operator, cluster):
@@ -398,8 +397,8 @@ def test_reboot_that_would_taint_the_others_is_refused(tmp_path, others, dead):
 
 def test_monitor_of_one_of_two_nodes_stops_being_a_peer(tmp_path):
     cluster = situations.create_operator(tmp_path, METALK8S, ("w-1",)).cluster
-    monitor = add_pod(cluster, f"{releases.MONITOR_NAMESPACE}/npd", "DaemonSet")
-    monitor["metadata"]["labels"] = {"app": releases.MONITOR_APP}
+    monitor = add_pod(cluster, f"{pod_network.MONITOR_NAMESPACE}/npd", "DaemonSet")
+    monitor["metadata"]["labels"] = {"app": pod_network.MONITOR_APP}
 
     assert cluster.run("reboot_node w-1")["ok"]
 

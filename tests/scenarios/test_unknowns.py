@@ -3,7 +3,8 @@
 import mock
 import pytest
 
-from metalk8s_expand.deployments.health.monitor_peers import CONFIG_MAP, PROPAGATION_S
+from metalk8s_expand.cluster.health import pod_network
+from metalk8s_expand.cluster.health.monitor_peers import CONFIG_MAP, PROPAGATION_S
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.operations.pod_test import runner
 from metalk8s_expand.operations.pod_test.pods import PODS_PATH
@@ -21,7 +22,7 @@ from tests.simulation.operator import ViolationError
 pytestmark = pytest.mark.heavy
 
 on_metalk8s = pytest.mark.parametrize("operator", [METALK8S], indirect=True)
-MONITORING = CONFIG_MAPS.format(releases.MONITOR_NAMESPACE)
+MONITORING = CONFIG_MAPS.format(pod_network.MONITOR_NAMESPACE)
 
 
 @pytest.fixture

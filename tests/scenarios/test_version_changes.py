@@ -6,8 +6,11 @@ import re
 import pytest
 
 from metalk8s_expand.cluster.context import VERSION_ANNOTATION
-from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
-from metalk8s_expand.deployments.metalk8s import releases
+from metalk8s_expand.cluster.nodes.manifest import (
+    APPLIED_VERSION_ANNOTATION,
+    IN_PROGRESS_ANNOTATION,
+    VERSION_LABEL,
+)
 from tests.simulation import situations
 from tests.simulation.cluster import METALK8S, VERSION
 
@@ -46,8 +49,8 @@ def test_node_with_another_version_needs_the_newest_script(cluster, name, versio
 @pytest.mark.parametrize(("version", "script"), OTHER_VERSIONS)
 def test_interruption_within_a_node_needs_the_newest_script(cluster, version, script):
     annotations = cluster.node("w-1")["metadata"]["annotations"]
-    annotations[releases.APPLIED_VERSION_ANNOTATION] = version
-    annotations[releases.IN_PROGRESS_ANNOTATION] = VERSION
+    annotations[APPLIED_VERSION_ANNOTATION] = version
+    annotations[IN_PROGRESS_ANNOTATION] = VERSION
 
     assert list_scripts(cluster.expand("w-1", redeploy=True)) == {script}
 

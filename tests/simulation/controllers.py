@@ -5,8 +5,8 @@ They write an object only when its machine changes, so a test may edit the API d
 
 from __future__ import annotations
 
+from metalk8s_expand.cluster.health import pod_network
 from metalk8s_expand.cluster.nodes import cordon, health, manifest
-from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH
 from tests.fakes.kube import PODS, SLICES
 from tests.simulation.machines import API_SERVER, ETCD, KUBELET
@@ -85,7 +85,7 @@ class Controllers:
 
     def report_pod_network(self, name, status):
         conditions = self._kube.nodes_by_name[name]["status"]["conditions"]
-        condition = {"type": releases.NETWORK_CONDITIONS[0], "status": status}
+        condition = {"type": pod_network.NETWORK_CONDITIONS[0], "status": status}
         conditions[1:] = [condition] if status else []
 
     def restart_kubelet(self, name):

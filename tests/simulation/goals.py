@@ -6,8 +6,7 @@ import copy
 
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.cordon import has_failed_pod_test, is_cordoned, is_cordoned_by_us
-from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
-from metalk8s_expand.deployments.metalk8s import releases
+from metalk8s_expand.cluster.nodes.manifest import IN_PROGRESS_ANNOTATION, STALE_PROXY_LABEL
 from tests.simulation.jobs import Preparation
 from tests.simulation.machines import API_SERVER, ETCD, KUBELET
 from tests.simulation.storage import is_out_of_service
@@ -129,7 +128,7 @@ def list_deployed_masters(cluster):
         name
         for name, node in cluster.kube.nodes_by_name.items()
         if roles.MASTER in _read_roles(node)
-        and releases.IN_PROGRESS_ANNOTATION not in node["metadata"]["annotations"]
+        and IN_PROGRESS_ANNOTATION not in node["metadata"]["annotations"]
     ]
 
 

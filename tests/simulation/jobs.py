@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from metalk8s_expand.cluster.etcd import learner, quorum
 from metalk8s_expand.cluster.etcd.members import format_peer_url
 from metalk8s_expand.cluster.nodes import cordon, roles, ssh_annotations
+from metalk8s_expand.cluster.nodes.manifest import IN_PROGRESS_ANNOTATION
 from metalk8s_expand.cluster.workloads.eviction import evict
-from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.deployments.standalone import proxies
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.platform.errors import DeployError, ExpandError
@@ -213,7 +213,7 @@ class MetalK8sDeployment(Job):
 
     def _begin(self):
         annotations = self.read_node()["metadata"]["annotations"]
-        annotations[releases.IN_PROGRESS_ANNOTATION] = self.cluster.version
+        annotations[IN_PROGRESS_ANNOTATION] = self.cluster.version
         address = self.behavior.preferred_address
         self.cluster.minions.cached_grains[self.node] = {"metalk8s": {"control_plane_ip": address}}
 
@@ -267,7 +267,7 @@ class MetalK8sDeployment(Job):
             self.cluster.record("controller managers killed", self.node)
         if roles.INFRA in self.roles and RESTART_COREDNS_STATE not in self.no_ops:
             self.cluster.record("dns restarted", self.node)
-        self.read_node()["metadata"]["annotations"].pop(releases.IN_PROGRESS_ANNOTATION, None)
+        self.read_node()["metadata"]["annotations"].pop(IN_PROGRESS_ANNOTATION, None)
 
 
 class StandaloneDeployment(Job):

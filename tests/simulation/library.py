@@ -24,8 +24,8 @@ from metalk8s_expand.cluster import etcd_snapshot
 from metalk8s_expand.cluster.config import sources
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import client
+from metalk8s_expand.cluster.health import verification
 from metalk8s_expand.deployments.cluster_wide import saltenv_inspector
-from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection
 from metalk8s_expand.deployments.metalk8s.adjustments.inspection import Inspection
 from metalk8s_expand.operations.preflight import findings, next_boot, peer_ports, trials

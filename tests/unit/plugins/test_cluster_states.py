@@ -8,9 +8,9 @@ import mock
 import pytest
 
 from metalk8s_expand.cluster import context
+from metalk8s_expand.cluster.health import verification
 from metalk8s_expand.cluster.hosts import minion_key
 from metalk8s_expand.cluster.nodes.cordon import CORDON_ANNOTATION
-from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.standalone import proxies
 from metalk8s_expand.deployments.standalone.proxies import ProxyUpdate
 from metalk8s_expand.platform.errors import UnreachableError

@@ -8,8 +8,8 @@ import sys
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field, replace
 
+from metalk8s_expand.cluster.health import verification
 from metalk8s_expand.commands.context import CommandContext, Result
-from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.platform import signals
 from metalk8s_expand.platform.errors import ExpandError, StoppedError
 from metalk8s_expand.platform.messages import Command, Hint

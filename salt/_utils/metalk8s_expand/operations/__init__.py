@@ -6,4 +6,5 @@ an open run and returns a result, so a run can contain several operations.
 
 ``preparation``, ``replacement`` and ``queue`` are built on those two. ``preflight``,
 ``registration`` and ``pod_test`` each serve both an expansion and a command outside a run.
+``drain``, ``leadership`` and ``learners`` are steps that several operations share.
 """

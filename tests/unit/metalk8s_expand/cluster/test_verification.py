@@ -12,10 +12,10 @@ import pytest
 
 from metalk8s_expand.cluster.context import ClusterContext, build_etcd_client
 from metalk8s_expand.cluster.etcd.members import Alarm, Member
+from metalk8s_expand.cluster.health import verification
 from metalk8s_expand.cluster.nodes import health, manifest, roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot, read_snapshot
-from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.platform.errors import DeployError, QuorumError
 from metalk8s_expand.platform.messages import Notice, serialize_texts
 from tests.fakes.clock import FakeClock

@@ -8,6 +8,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import metalk8s_expand
+from metalk8s_expand.cluster.health import pod_network
+from metalk8s_expand.cluster.nodes.manifest import (
+    APPLIED_VERSION_ANNOTATION,
+    IN_PROGRESS_ANNOTATION,
+)
 from metalk8s_expand.deployments.metalk8s import releases
 
 LIBRARY = Path(metalk8s_expand.__file__).parent
@@ -18,10 +23,10 @@ RELEASE_NAMES = (
         for sls in (*vars(releases).values(), *releases.OPTIONAL_ROLES.values())
         if isinstance(sls, releases.Sls)
     ),
-    *releases.NETWORK_CONDITIONS,
-    releases.NETWORK_TAINT,
-    releases.IN_PROGRESS_ANNOTATION,
-    releases.APPLIED_VERSION_ANNOTATION,
+    *pod_network.NETWORK_CONDITIONS,
+    pod_network.NETWORK_TAINT,
+    IN_PROGRESS_ANNOTATION,
+    APPLIED_VERSION_ANNOTATION,
 )
 METALK8S_ONLY = (
     r"metalk8s\.(addons|kubernetes|salt|container-engine|repo)\b",
@@ -33,6 +38,8 @@ METALK8S_ONLY = (
     r"/var/lib/metalk8s/",
 )
 EXCEPTIONS = {
+    # A node's health is judged from the API, whichever deployment has installed it.
+    ("cluster/health/pod_network.py", "metalk8s-monitoring"),
     # Every drain judges losses by one rule, which is below the deployments.
     ("cluster/workloads/loss_rules.py", "metalk8s-monitoring"),
     # Minions on Python 3.6 get this file without the rest of the library.
@@ -56,11 +63,11 @@ def list_literals(path: Path) -> Iterator[str]:
             yield node.value
 
 
-def find_literals(pattern: str, outside: Path) -> set[tuple[str, str]]:
+def find_literals(pattern: str, outside: Path | None = None) -> set[tuple[str, str]]:
     """Return the path and the text of each match in the library."""
     found = set()
     for path in LIBRARY.rglob("*.py"):
-        if path.is_relative_to(outside) or not re.search(pattern, path.read_text(encoding="utf-8")):
+        if outside in path.parents or not re.search(pattern, path.read_text(encoding="utf-8")):
             continue
         for match in re.finditer(pattern, "\n".join(list_literals(path))):
             found.add((str(path.relative_to(LIBRARY)), match[0]))
@@ -73,7 +80,7 @@ def test_metalk8s_literals_stay_in_its_package() -> None:
 
 def test_names_that_differ_between_releases_are_written_once() -> None:
     pattern = "|".join(map(re.escape, RELEASE_NAMES))
-    assert find_literals(pattern, outside=PACKAGE / "releases.py") == set()
+    assert sorted(name for _, name in find_literals(pattern)) == sorted(RELEASE_NAMES)
 
 
 def test_plugins_do_not_import_the_metalk8s_package() -> None:

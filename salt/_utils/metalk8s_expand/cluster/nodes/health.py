@@ -1,7 +1,7 @@
 """The rules about a node's Node object, Lease, system Pods and etcd member.
 
 Each ``find_*_problems`` function returns messages for the operator, and none if the check passes.
-A missing or unknown value counts as a problem. ``deployments/health/verification.py`` combines
+A missing or unknown value counts as a problem. ``cluster/health/verification.py`` combines
 them into the verdict on a node.
 """
 

@@ -35,6 +35,9 @@ from metalk8s_expand.platform.kubernetes.objects import (
 from metalk8s_expand.platform.sanitize import sanitize
 
 VERSION_LABEL = "metalk8s.scality.com/version"
+# Newer releases annotate a Node with the version being deployed, and the last one fully deployed.
+IN_PROGRESS_ANNOTATION = "metalk8s.scality.com/version-in-progress"
+APPLIED_VERSION_ANNOTATION = "metalk8s.scality.com/version-applied"
 # The annotation that marks a Node as created by this project.
 OWNED_ANNOTATION = "metalk8s-expand.scality.com/owned"
 # Marks a Node whose API proxy has an outdated list of API servers. It is a label so that one

@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable, Collection, Sequence
 
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.nodes.manifest import IN_PROGRESS_ANNOTATION
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import LockedError, raise_if_error
@@ -133,7 +134,7 @@ def _list_deploying_nodes(cluster: ClusterContext) -> list[str]:
     return [
         get_name(node_obj)
         for node_obj in cluster.kube.nodes()
-        if releases.IN_PROGRESS_ANNOTATION in get_annotations(node_obj)
+        if IN_PROGRESS_ANNOTATION in get_annotations(node_obj)
     ]
 
 

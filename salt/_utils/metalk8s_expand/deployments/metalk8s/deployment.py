@@ -15,6 +15,8 @@ from metalk8s_expand.cluster.certificates.signing_policies import METALK8S_KUBEC
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.members import Member
+from metalk8s_expand.cluster.health.pod_network import NETWORK_MONITOR
+from metalk8s_expand.cluster.nodes.manifest import IN_PROGRESS_ANNOTATION
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments import detection
 from metalk8s_expand.deployments.interface.deployment import (
@@ -42,7 +44,6 @@ from metalk8s_expand.deployments.metalk8s.host_profile import (
     PROFILE,
     parse_host_requirements,
 )
-from metalk8s_expand.deployments.metalk8s.releases import IN_PROGRESS_ANNOTATION, NETWORK_MONITOR
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.failure_rules import FailureRule
 from metalk8s_expand.platform.kubernetes.objects import (

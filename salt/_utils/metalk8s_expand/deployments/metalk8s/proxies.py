@@ -19,7 +19,11 @@ from functools import partial
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import health, roles, ssh_annotations
-from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL, VERSION_LABEL
+from metalk8s_expand.cluster.nodes.manifest import (
+    IN_PROGRESS_ANNOTATION,
+    STALE_PROXY_LABEL,
+    VERSION_LABEL,
+)
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.deployments import detection
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import (
@@ -279,7 +283,7 @@ def _list_ready_api_servers(
         name: node_obj
         for name, node_obj in nodes.items()
         if name not in failed
-        and releases.IN_PROGRESS_ANNOTATION not in get_annotations(node_obj)
+        and IN_PROGRESS_ANNOTATION not in get_annotations(node_obj)
         and (name in verified or get_internal_ip(node_obj) in ready_addresses)
         # MetalK8s lists the servers from the mine, which a minion without a key cannot update.
         and cluster.keys().is_accepted(name)

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 
+from metalk8s_expand.cluster.health import verification
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.heartbeats import HeartbeatWatch, watch_kubelet
 from metalk8s_expand.deployments.cluster_wide import stale_proxies
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import Rollout, rank_node
-from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.deployment import ProxyScope
 from metalk8s_expand.deployments.metalk8s import proxies as metalk8s_proxies
 from metalk8s_expand.deployments.metalk8s.proxies import Proxies

@@ -18,12 +18,12 @@ from urllib.parse import urlsplit
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.health import monitor_peers, pod_network
 from metalk8s_expand.cluster.nodes import health, roles
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
 from metalk8s_expand.cluster.workloads.loss_rules import Loss, LossCode
 from metalk8s_expand.deployments import detection
-from metalk8s_expand.deployments.health import monitor_peers
 from metalk8s_expand.deployments.interface.departure import DepartingNode
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.clock import Pending, Wait, poll_until
@@ -90,7 +90,7 @@ NODE_LISTS = (
     NodeList(
         monitor_peers.UPDATE_KIND,
         None,
-        f"the ConfigMap {releases.MONITOR_NAMESPACE}/{monitor_peers.CONFIG_MAP}",
+        f"the ConfigMap {pod_network.MONITOR_NAMESPACE}/{monitor_peers.CONFIG_MAP}",
         releases.NETWORK_PEERS,
         lambda kube, _settings: monitor_peers.find_stale_entries(kube),
     ),

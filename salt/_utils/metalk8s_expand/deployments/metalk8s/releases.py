@@ -1,10 +1,11 @@
-"""The MetalK8s releases, and the names of their SLS, conditions and annotations.
+"""The MetalK8s releases, and the names of their SLS.
 
 What a release has is found in its saltenv or on its Nodes, never by its version, so later releases
 work too.
 
 Some names are elsewhere. ``deploy_node`` is the entry point of every deployment, and is in
-``platform/salt/saltenv.py``. The states inside it are in ``adjustments/known_states.py``.
+``platform/salt/saltenv.py``. The states inside it are in ``adjustments/known_states.py``. The
+conditions of a Node are in ``cluster/health/pod_network.py``.
 """
 
 from __future__ import annotations
@@ -51,19 +52,6 @@ KUBECTL = Sls("metalk8s.kubectl.installed")
 # This has the Jinja macro that names an image.
 IMAGE_MACRO = Sls("metalk8s.repo.macro")
 
-# node-problem-detector's condition for a broken Pod network. It was renamed in 133.0.15.
-NETWORK_CONDITIONS = ("PodNetworkUnavailable", "WorkloadPlaneNetworkUnavailable")
-# These detectors take their peers from the Salt mine, which has a node long before its Pod network
-# runs.
-CONDITIONS_COUNTING_UNFINISHED = ("WorkloadPlaneNetworkUnavailable",)
-NETWORK_TAINT = "node.scality.com/workload-plane-unreachable"
-MONITOR_NAMESPACE = "metalk8s-monitoring"
-MONITOR_APP = "node-problem-detector"
-NETWORK_MONITOR = f"{MONITOR_APP} in {MONITOR_NAMESPACE}"
-
-# Newer releases annotate a Node with the version being deployed, and the last one fully deployed.
-IN_PROGRESS_ANNOTATION = "metalk8s.scality.com/version-in-progress"
-APPLIED_VERSION_ANNOTATION = "metalk8s.scality.com/version-applied"
 UPGRADE_SCRIPT = "/srv/scality/metalk8s-{version}/upgrade.sh"
 DOWNGRADE_SCRIPT = "/srv/scality/metalk8s-{newest}/downgrade.sh --destination-version {version}"
 

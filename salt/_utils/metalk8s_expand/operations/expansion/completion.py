@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 
+from metalk8s_expand.cluster.health import verification
 from metalk8s_expand.cluster.nodes.roles import MASTER
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide import proxy_update
 from metalk8s_expand.deployments.cluster_wide.removal import plan_list_updates, update_node_lists
-from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.deployment import ProxyScope
 from metalk8s_expand.deployments.interface.traits import (
     RECHECK_DAEMON_SETS,

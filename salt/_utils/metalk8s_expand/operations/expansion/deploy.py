@@ -10,12 +10,12 @@ from contextlib import suppress
 from functools import cache
 
 from metalk8s_expand.cluster.etcd.members import format_peer_url
+from metalk8s_expand.cluster.health import verification
 from metalk8s_expand.cluster.hosts import minion_key, prepared_hosts, unverified_hosts
 from metalk8s_expand.cluster.nodes import health, termination
 from metalk8s_expand.cluster.nodes.health import explain_containers
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import mark_stale
-from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.traits import Traits
 from metalk8s_expand.operations.expansion import deferred, failure_hints
 from metalk8s_expand.operations.expansion.failure_hints import explain_failure

@@ -7,12 +7,12 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.health import pod_subnets
 from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.heartbeats import HeartbeatWatch, watch_heartbeats
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.workloads import drain_rules
 from metalk8s_expand.deployments.cluster_wide import running_operations
-from metalk8s_expand.deployments.health import pod_subnets
 from metalk8s_expand.operations.expansion.deferred import DeferredWorkRunner
 from metalk8s_expand.operations.expansion.host_watch import HostWatch
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan

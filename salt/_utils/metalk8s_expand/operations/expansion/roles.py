@@ -9,6 +9,7 @@ from functools import partial
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import format_peer_url
+from metalk8s_expand.cluster.health import verification
 from metalk8s_expand.cluster.nodes import health, manifest, role_files, roles, termination
 from metalk8s_expand.cluster.nodes.cordon import (
     has_claimed_cordon,
@@ -17,7 +18,6 @@ from metalk8s_expand.cluster.nodes.cordon import (
 )
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.workloads.drain_rules import select_pods_to_evict
-from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.traits import UNLIST_MASTER
 from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion

@@ -14,9 +14,9 @@ from contextlib import closing, contextmanager
 from dataclasses import replace
 from itertools import chain
 
+from metalk8s_expand.cluster.health import pod_network
 from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments.health import pod_network
 from metalk8s_expand.deployments.interface.traits import EtcdJoin
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan

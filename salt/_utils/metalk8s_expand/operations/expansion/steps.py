@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from metalk8s_expand.cluster.etcd import members as etcd_members
+from metalk8s_expand.cluster.health import verification
 from metalk8s_expand.cluster.hosts import abandoned_hosts, minion_key, prepared_hosts, roster
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.cordon import (
@@ -27,8 +28,8 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import read_snapshot
 from metalk8s_expand.cluster.workloads.loss_rules import Departure
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import unmark_stale
-from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.traits import EtcdJoin
+from metalk8s_expand.operations.drain import Drain
 from metalk8s_expand.operations.expansion import cordons, deploy
 from metalk8s_expand.operations.expansion.deploy import run_orchestration
 from metalk8s_expand.operations.expansion.installers import get_installer
@@ -54,7 +55,6 @@ from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject
 from metalk8s_expand.platform.messages import Hint, Notice, Text
 from metalk8s_expand.platform.salt.no_op_states import OVERRIDES_KEY
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, PREPARATION
-from metalk8s_expand.runs.drain import Drain
 from metalk8s_expand.runs.output.progress import WaitNotice
 from metalk8s_expand.runs.steps import PlannedStep, Step, StepName
 

@@ -11,9 +11,9 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.health.verification import COREDNS
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import read_snapshot
-from metalk8s_expand.deployments.health.verification import COREDNS
 from metalk8s_expand.operations.expansion import scheduling, waiting_hosts
 from metalk8s_expand.operations.expansion.completion import (
     clean_up_learners,

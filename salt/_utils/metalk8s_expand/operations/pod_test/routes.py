@@ -14,9 +14,9 @@ from functools import cached_property
 
 from metalk8s_expand.cluster import calico
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.health import verification
 from metalk8s_expand.cluster.nodes import health, pod_routes
 from metalk8s_expand.cluster.nodes.pod_routes import BGP_STARTUP_WAIT_S, Peer, RoutingTable
-from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.platform.clock import Clock, Task, collect_problems
 from metalk8s_expand.platform.console.formatting import format_first_names, format_names
 from metalk8s_expand.platform.errors import UnreachableError

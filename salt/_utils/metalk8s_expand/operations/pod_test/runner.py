@@ -20,12 +20,12 @@ from itertools import chain, islice
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.health import pod_network
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.cordon import awaits_pod_test, is_cordoned
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.cluster.nodes.node_addresses import get_calico_subnet, get_internal_ip
 from metalk8s_expand.cluster.workloads.drain_rules import select_pods_to_evict
-from metalk8s_expand.deployments.health import pod_network
 from metalk8s_expand.deployments.resolver import resolve_deployment
 from metalk8s_expand.operations.pod_test import pods
 from metalk8s_expand.operations.pod_test.pods import PodPair, Stage

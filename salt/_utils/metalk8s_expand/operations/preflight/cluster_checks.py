@@ -14,13 +14,13 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import add_deleted_nodes, find_by_node, format_peer_url
+from metalk8s_expand.cluster.health import verification
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot
-from metalk8s_expand.deployments.cluster_wide import running_operations
-from metalk8s_expand.deployments.health import verification, versions
+from metalk8s_expand.deployments.cluster_wide import running_operations, versions
 from metalk8s_expand.operations.learners import find_leftovers
 from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import (

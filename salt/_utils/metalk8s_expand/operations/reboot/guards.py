@@ -8,14 +8,14 @@ from functools import partial
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import find_by_node
+from metalk8s_expand.cluster.health import monitor_peers, verification
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.health import is_ready
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
-from metalk8s_expand.deployments.health import monitor_peers, verification
+from metalk8s_expand.operations import leadership
 from metalk8s_expand.platform.errors import QuorumError
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_name
 from metalk8s_expand.platform.messages import Hint, Notice, label_with_node, to_notice
-from metalk8s_expand.runs import leadership
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.down_nodes import discount
 from metalk8s_expand.runs.unfinished import UnfinishedByNode, describe

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from typing import Any, TypeVar
 
+from metalk8s_expand.cluster.health import pod_network, verification
 from metalk8s_expand.cluster.hosts import boots
 from metalk8s_expand.cluster.nodes import cordon, health
 from metalk8s_expand.cluster.nodes.heartbeats import HeartbeatWatch, watch_kubelet
@@ -17,7 +18,7 @@ from metalk8s_expand.cluster.workloads.loss_rules import Consent, Departure
 from metalk8s_expand.cluster.workloads.prediction import PERSISTENT_VOLUMES
 from metalk8s_expand.cluster.workloads.readiness import MIN_READY_S
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import has_succeeded
-from metalk8s_expand.deployments.health import pod_network, verification
+from metalk8s_expand.operations.drain import POLL_INTERVAL_S, Drain
 from metalk8s_expand.operations.pod_test.routes import BgpStartup
 from metalk8s_expand.operations.pod_test.runner import PodTest, PodTestImages, is_node_at_fault
 from metalk8s_expand.operations.preflight.next_boot import NextBootCheck
@@ -31,7 +32,6 @@ from metalk8s_expand.platform.messages import Command, Hint, Notice, label_with_
 from metalk8s_expand.platform.salt import orchestration_result
 from metalk8s_expand.platform.sanitize import sanitize_json
 from metalk8s_expand.runs.down_nodes import SHUTDOWN_TIMEOUT_S, find_down
-from metalk8s_expand.runs.drain import POLL_INTERVAL_S, Drain
 from metalk8s_expand.runs.journal.record import NodeBaseline
 from metalk8s_expand.runs.operation import Operation
 from metalk8s_expand.runs.options import collect_arguments

@@ -8,9 +8,9 @@ from functools import partial
 from itertools import groupby
 
 from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.health import monitor_peers, verification
 from metalk8s_expand.cluster.workloads import recovery_rules
 from metalk8s_expand.deployments.cluster_wide import running_operations
-from metalk8s_expand.deployments.health import monitor_peers, verification
 from metalk8s_expand.operations.reboot.plan import NodeRebootPlan, RebootPlan
 from metalk8s_expand.operations.reboot.steps import CHECK_TIMEOUT_S, RETRY_HINT, Reboot, RebootBatch
 from metalk8s_expand.platform.clock import NEXT_TURN, Task, Wait, poll_problems, run_task

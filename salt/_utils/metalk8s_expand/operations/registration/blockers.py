@@ -17,7 +17,7 @@ from metalk8s_expand.cluster.nodes.presence import Presence
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.nodes.termination import is_terminating
 from metalk8s_expand.cluster.workloads import drain_rules, placement
-from metalk8s_expand.deployments.health import versions
+from metalk8s_expand.deployments.cluster_wide import versions
 from metalk8s_expand.platform.console.formatting import format_count, format_first_names
 from metalk8s_expand.platform.kubernetes.objects import (
     NodeObject,

@@ -30,7 +30,7 @@ from metalk8s_expand.cluster.nodes.manifest import OwnedFields
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.workloads.recovery import PodFilter
 from metalk8s_expand.cluster.workloads.recovery_rules import DISTURBANCE_ANNOTATION
-from metalk8s_expand.deployments.health import versions
+from metalk8s_expand.deployments.cluster_wide import versions
 from metalk8s_expand.operations.registration import ownership_record
 from metalk8s_expand.operations.registration.blockers import (
     SchedulingChange,

@@ -17,6 +17,7 @@ from metalk8s_expand.cluster.workloads.drain_rules import (
 )
 from metalk8s_expand.cluster.workloads.eviction import Evictions, explain_rejections
 from metalk8s_expand.cluster.workloads.recovery_rules import Disturbance
+from metalk8s_expand.operations.drain import MAX_EVICTION_BLOCK_S, POLL_INTERVAL_S
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.removal import safety_checks
 from metalk8s_expand.operations.removal.operation import Removal
@@ -36,7 +37,6 @@ from metalk8s_expand.platform.messages import (
     label_with_node,
     to_notice,
 )
-from metalk8s_expand.runs.drain import MAX_EVICTION_BLOCK_S, POLL_INTERVAL_S
 from metalk8s_expand.runs.output.lines import NOTHING_TO_DO
 from metalk8s_expand.runs.output.progress import WaitNotice
 from metalk8s_expand.runs.steps import StepName

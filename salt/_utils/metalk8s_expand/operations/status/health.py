@@ -11,6 +11,7 @@ from metalk8s_expand.cluster.certificates import expiry
 from metalk8s_expand.cluster.config.arguments import Selection
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.health import verification
 from metalk8s_expand.cluster.hosts import duplicates, prepared_hosts
 from metalk8s_expand.cluster.nodes import cordon, health, termination
 from metalk8s_expand.cluster.nodes.heartbeats import watch_heartbeats
@@ -18,7 +19,6 @@ from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.cluster.nodes.presence import Presence
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot
-from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.resolver import resolve_deployment
 from metalk8s_expand.operations.expansion.planning import node_diagnosis
 from metalk8s_expand.operations.expansion.verify import network_pods
@@ -220,7 +220,9 @@ def _check_duplicates(audit: Audit, names: Sequence[str]) -> tuple[list[Notice],
 def _check_cluster(audit: Audit) -> Iterator[Notice]:
     cluster, declared, members = audit.cluster, audit.settings.nodes, audit.overview.etcd.members
     yield from verification.find_cluster_problems(cluster, members)
-    for problem in verification.find_undeclared_without_member(cluster, audit.snapshot, declared):
+    for problem in verification.find_undeclared_without_member(
+        audit.snapshot, {*declared, *audit.works}
+    ):
         if audit.is_selected(problem.node):
             yield problem
     selected_members = [each for each in members or () if audit.is_selected(each.name)]

@@ -11,12 +11,12 @@ from metalk8s_expand.cluster.certificates.collection import collect_certificates
 from metalk8s_expand.cluster.certificates.expiry import CertificatesByNode
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import client
+from metalk8s_expand.cluster.health.verification import COREDNS
 from metalk8s_expand.cluster.nodes import health, roles
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL, VERSION_LABEL
 from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
 from metalk8s_expand.cluster.nodes.termination import is_terminating
 from metalk8s_expand.deployments.cluster_wide.proxy_update import Proxies, inspect_proxies
-from metalk8s_expand.deployments.health.verification import COREDNS
 from metalk8s_expand.operations.status.results import (
     ApiServers,
     Dns,

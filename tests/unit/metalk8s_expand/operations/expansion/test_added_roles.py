@@ -7,8 +7,9 @@ from types import SimpleNamespace
 import mock
 import pytest
 
+from metalk8s_expand.cluster.health import verification
 from metalk8s_expand.cluster.nodes import cordon, manifest, roles
-from metalk8s_expand.deployments.health import verification
+from metalk8s_expand.cluster.nodes.manifest import IN_PROGRESS_ANNOTATION
 from metalk8s_expand.deployments.metalk8s import references, releases
 from metalk8s_expand.platform.errors import QuorumError
 from metalk8s_expand.platform.messages import to_notice
@@ -58,7 +59,7 @@ def assert_plain_worker(cluster):
     assert read_roles(cluster) == ("node",)
     assert manifest.list_tainted_roles(node) == ()
     assert not cordon.is_cordoned(node)
-    assert releases.IN_PROGRESS_ANNOTATION not in node["metadata"]["annotations"]
+    assert IN_PROGRESS_ANNOTATION not in node["metadata"]["annotations"]
     assert cluster.member("w-1") is None
     declare(cluster, "node")
     plan = cluster.plan()

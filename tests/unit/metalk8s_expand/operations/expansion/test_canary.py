@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from metalk8s_expand.deployments.metalk8s import releases
+from metalk8s_expand.cluster.health import pod_network
+from metalk8s_expand.cluster.nodes.manifest import IN_PROGRESS_ANNOTATION
 from tests.results import read_deployment
 from tests.simulation.cluster import VERSION
 
@@ -58,7 +59,7 @@ class TestCanary:
         sls.touch()
 
         assert any(
-            releases.NETWORK_CONDITIONS[0] in warning for warning in metalk8s.plan()["warnings"]
+            pod_network.NETWORK_CONDITIONS[0] in warning for warning in metalk8s.plan()["warnings"]
         )
 
     def test_setting_turns_it_off(self, monitored):
@@ -104,9 +105,7 @@ class TestCanary:
         monitored.add("w-1", "w-2")
         for name in ("w-1", "w-2"):
             monitored.node(name)["status"]["conditions"] = []
-            monitored.node(name)["metadata"]["annotations"][releases.IN_PROGRESS_ANNOTATION] = (
-                VERSION
-            )
+            monitored.node(name)["metadata"]["annotations"][IN_PROGRESS_ANNOTATION] = VERSION
 
         assert monitored.plan()["canary"] == "w-1"
 
@@ -224,14 +223,16 @@ class TestVerification:
 
         [node] = monitored.expand()["nodes"]
 
-        assert releases.NETWORK_CONDITIONS[0] in node["error"]["problems"][0]
+        assert pod_network.NETWORK_CONDITIONS[0] in node["error"]["problems"][0]
 
     def test_resumed_node_without_a_report_is_noted_as_unknown(self, monitored):
         monitored.declare("cp-1", fails_in_highstate="no image", pod_network=None)
         monitored.expand()
         monitored.declare("cp-1", pod_network=None)
 
-        assert any(releases.NETWORK_CONDITIONS[0] in note for note in monitored.expand()["notes"])
+        assert any(
+            pod_network.NETWORK_CONDITIONS[0] in note for note in monitored.expand()["notes"]
+        )
 
     def test_node_without_a_report_is_noted_as_unknown(self, monitored):
         monitored.declare("w-1", pod_network=None)
@@ -239,21 +240,21 @@ class TestVerification:
         report = monitored.expand()
 
         assert report["retcode"] == 0
-        assert any(releases.NETWORK_CONDITIONS[0] in note for note in report["notes"])
+        assert any(pod_network.NETWORK_CONDITIONS[0] in note for note in report["notes"])
 
     @pytest.mark.parametrize("name", ["w-1", "boot"])
     def test_health_reports_the_condition_and_the_taint(self, monitored, name):
         monitored.add("w-1")
         monitored.controllers.report_pod_network(name, "True")
         monitored.node(name)["spec"]["taints"] = [
-            {"key": releases.NETWORK_TAINT, "effect": "NoExecute"}
+            {"key": pod_network.NETWORK_TAINT, "effect": "NoExecute"}
         ]
 
         result = monitored.call("health")
 
         assert result["retcode"] == 8
-        assert releases.NETWORK_CONDITIONS[0] in result["error"]["text"]
-        assert releases.NETWORK_TAINT in result["error"]["text"]
+        assert pod_network.NETWORK_CONDITIONS[0] in result["error"]["text"]
+        assert pod_network.NETWORK_TAINT in result["error"]["text"]
 
 
 class TestFailureStreak:

@@ -8,7 +8,7 @@ from dataclasses import replace
 import mock
 import pytest
 
-from metalk8s_expand.deployments.metalk8s import releases
+from metalk8s_expand.cluster.nodes.manifest import IN_PROGRESS_ANNOTATION
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection as adjustments_inspection
 from metalk8s_expand.platform.errors import QuorumError, UnreachableError
 from metalk8s_expand.platform.remote import clear_etcd
@@ -337,7 +337,7 @@ class TestRedeployment:
     def test_unfinished_deployment_waits_if_it_would_restart_a_needed_voter(self, metalk8s):
         """cp-2 has joined since cp-1's Pod was written, so MetalK8s would write another Pod."""
         metalk8s.add("cp-1", "cp-2")
-        metalk8s.node("cp-1")["metadata"]["annotations"][releases.IN_PROGRESS_ANNOTATION] = VERSION
+        metalk8s.node("cp-1")["metadata"]["annotations"][IN_PROGRESS_ANNOTATION] = VERSION
         stop_member(metalk8s, "cp-2")
 
         assert metalk8s.expand("cp-1")["retcode"] == QuorumError.retcode

@@ -3,7 +3,7 @@
 import mock
 import pytest
 
-from metalk8s_expand.deployments.health import verification
+from metalk8s_expand.cluster.health import verification
 
 pytestmark = pytest.mark.heavy
 

@@ -2,8 +2,8 @@
 
 import pytest
 
+from metalk8s_expand.cluster.nodes.manifest import IN_PROGRESS_ANNOTATION
 from metalk8s_expand.commands.state_result import build_state_result
-from metalk8s_expand.deployments.metalk8s import releases
 from tests.simulation.machines import MINION
 
 pytestmark = pytest.mark.heavy
@@ -83,7 +83,7 @@ def test_no_proxy_restarts_for_a_master_that_failed(metalk8s):
 
 def test_no_update_is_planned_for_an_unfinished_master(cluster):
     cluster.machine("boot").proxy = [BOOT]
-    cluster.node("cp-1")["metadata"]["annotations"][releases.IN_PROGRESS_ANNOTATION] = "134.0.0"
+    cluster.node("cp-1")["metadata"]["annotations"][IN_PROGRESS_ANNOTATION] = "134.0.0"
     assert "update-api-proxy" not in cluster.plan()["pending_work"]
 
 

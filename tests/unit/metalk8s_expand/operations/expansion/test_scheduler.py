@@ -15,11 +15,11 @@ import pytest
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.etcd.members import Member
+from metalk8s_expand.cluster.health import verification
 from metalk8s_expand.cluster.nodes import manifest, roles
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_us
 from metalk8s_expand.cluster.nodes.heartbeats import watch_heartbeats
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
-from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.traits import Adjustments, PreparationStates
 from metalk8s_expand.deployments.metalk8s.deployment import TRAITS as METALK8S
 from metalk8s_expand.deployments.standalone.deployment import INSTALLER

@@ -6,7 +6,10 @@ import pytest
 
 from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.cordon import METALK8S_MANAGER
-from metalk8s_expand.deployments.metalk8s import releases
+from metalk8s_expand.cluster.nodes.manifest import (
+    APPLIED_VERSION_ANNOTATION,
+    IN_PROGRESS_ANNOTATION,
+)
 from metalk8s_expand.platform.errors import ConflictError
 from tests.results import read_deployment
 from tests.simulation.cluster import VERSION
@@ -62,8 +65,8 @@ def test_half_upgraded_control_plane_stops_the_whole_run(metalk8s):
 def test_node_at_which_an_upgrade_stopped_is_not_drained(metalk8s, applied, kubelet, is_upgrade):
     metalk8s.add("w-1")
     annotations = {
-        releases.IN_PROGRESS_ANNOTATION: VERSION,
-        releases.APPLIED_VERSION_ANNOTATION: applied,
+        IN_PROGRESS_ANNOTATION: VERSION,
+        APPLIED_VERSION_ANNOTATION: applied,
     }
     metadata(metalk8s, "w-1")["annotations"].update(annotations)
     metalk8s.node("w-1")["status"]["nodeInfo"]["kubeletVersion"] = kubelet

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from metalk8s_expand.cluster import coredns
+from metalk8s_expand.cluster.health.pod_network import MONITOR_APP
 from metalk8s_expand.cluster.nodes import health, roles
-from metalk8s_expand.deployments.metalk8s.releases import MONITOR_APP
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE, get_name
 

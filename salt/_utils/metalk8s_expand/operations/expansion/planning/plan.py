@@ -15,11 +15,11 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, ClassVar, TypedDict, cast
 
+from metalk8s_expand.cluster.health.pod_network import PodNetworkStatus
 from metalk8s_expand.cluster.nodes.manifest import Change
 from metalk8s_expand.cluster.nodes.roles import MASTER, format_label_key
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.workloads.loss_rules import Consent, Loss, LossData
-from metalk8s_expand.deployments.health.pod_network import PodNetworkStatus
 from metalk8s_expand.deployments.interface.traits import (
     Adjustments,
     AdjustmentsData,

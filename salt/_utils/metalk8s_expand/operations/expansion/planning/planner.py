@@ -8,6 +8,8 @@ from dataclasses import dataclass, replace
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.health import pod_network, pod_subnets, verification
+from metalk8s_expand.cluster.health.pod_network import ANY_CONDITION
 from metalk8s_expand.cluster.hosts import duplicates
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_us
@@ -15,8 +17,6 @@ from metalk8s_expand.cluster.nodes.manifest import list_kept_annotations
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.cluster.workloads.loss_rules import Consent
-from metalk8s_expand.deployments.health import pod_network, pod_subnets, verification
-from metalk8s_expand.deployments.health.pod_network import ANY_CONDITION
 from metalk8s_expand.deployments.interface.deployment import AdjustmentPlan
 from metalk8s_expand.deployments.interface.traits import Adjustments, Traits
 from metalk8s_expand.deployments.resolver import find_role_blockers, resolve_deployment

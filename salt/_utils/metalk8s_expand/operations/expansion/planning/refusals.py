@@ -9,6 +9,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url
+from metalk8s_expand.cluster.health import verification
 from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_us
 from metalk8s_expand.cluster.nodes.roles import ETCD
@@ -16,7 +17,6 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.workloads.drain_rules import select_daemon_set_pods
 from metalk8s_expand.cluster.workloads.loss_rules import Departure, describe_losses
 from metalk8s_expand.cluster.workloads.prediction import predict_losses
-from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.formatting import format_names

@@ -9,13 +9,13 @@ from metalk8s_expand.cluster.config.settings import PILLAR, Settings
 from metalk8s_expand.cluster.config.sources import describe_empty_declaration
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.members import find_by_peer_url, format_peer_url
+from metalk8s_expand.cluster.health.pod_network import PodNetworkStatus
+from metalk8s_expand.cluster.health.verification import find_undeclared_without_member
 from metalk8s_expand.cluster.hosts import unverified_hosts
 from metalk8s_expand.cluster.nodes import health, termination
 from metalk8s_expand.cluster.nodes.cordon import describe_external_cordon, is_cordoned_by_deployment
 from metalk8s_expand.cluster.nodes.pod_routes import BGP_STARTUP_WAIT_S, Peer, list_dead_bgp_peers
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot
-from metalk8s_expand.deployments.health.pod_network import PodNetworkStatus
-from metalk8s_expand.deployments.health.verification import find_undeclared_without_member
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan, adds_etcd_member
 from metalk8s_expand.platform.console.formatting import format_names
 from metalk8s_expand.platform.kubernetes.client import Kube
@@ -59,7 +59,7 @@ def find_warnings(
 ) -> list[Notice]:
     """Return all warnings about the plan and the cluster, in the order in which they are shown."""
     warnings = _describe_even_member_count(snapshot, settings, plan)
-    warnings += find_undeclared_without_member(cluster, snapshot, settings.nodes)
+    warnings += find_undeclared_without_member(snapshot, {*settings.nodes, *plan.unfinished})
     warnings += _describe_external_cordons(snapshot, settings, plan)
     warnings += _describe_late_failures(settings, plan)
     warnings += unverified_hosts.find_warnings(cluster.opts, settings, plan.hosts_to_check)

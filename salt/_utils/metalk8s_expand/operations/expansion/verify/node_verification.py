@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from functools import partial
 
+from metalk8s_expand.cluster.health import pod_network, pod_subnets, verification
 from metalk8s_expand.cluster.nodes import health, termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments.health import pod_network, pod_subnets, verification
 from metalk8s_expand.operations.expansion import cordons
 from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from metalk8s_expand.cluster.nodes import health
-from metalk8s_expand.deployments.metalk8s import releases
+from metalk8s_expand.cluster.nodes.manifest import IN_PROGRESS_ANNOTATION
 from metalk8s_expand.platform.kubernetes.objects import (
     Condition,
     NodeObject,
@@ -26,7 +26,16 @@ from metalk8s_expand.platform.kubernetes.objects import (
 from metalk8s_expand.platform.messages import Hint, Notice, describe_node
 from metalk8s_expand.platform.sanitize import sanitize
 
-ANY_CONDITION = " or ".join(releases.NETWORK_CONDITIONS)
+# node-problem-detector's condition for a broken Pod network. It was renamed in 133.0.15.
+NETWORK_CONDITIONS = ("PodNetworkUnavailable", "WorkloadPlaneNetworkUnavailable")
+# These detectors take their peers from the Salt mine, which has a node long before its Pod network
+# runs.
+CONDITIONS_COUNTING_UNFINISHED = ("WorkloadPlaneNetworkUnavailable",)
+NETWORK_TAINT = "node.scality.com/workload-plane-unreachable"
+MONITOR_NAMESPACE = "metalk8s-monitoring"
+MONITOR_APP = "node-problem-detector"
+NETWORK_MONITOR = f"{MONITOR_APP} in {MONITOR_NAMESPACE}"
+ANY_CONDITION = " or ".join(NETWORK_CONDITIONS)
 
 
 @dataclass(frozen=True)
@@ -70,7 +79,7 @@ def observe(nodes: Iterable[NodeObject], has_dead_peers: bool = False) -> PodNet
     for node in nodes:
         name = get_name(node)
         if not health.is_ready(node):
-            if health.is_deployed(node) or releases.IN_PROGRESS_ANNOTATION in get_annotations(node):
+            if health.is_deployed(node) or IN_PROGRESS_ANNOTATION in get_annotations(node):
                 not_ready.add(name)
         elif condition := _find_condition(node):
             condition_types.add(condition["type"])
@@ -82,7 +91,7 @@ def observe(nodes: Iterable[NodeObject], has_dead_peers: bool = False) -> PodNet
             problems[name] = describe_missing_report(name)
     if not condition_types:
         return None
-    counts_unfinished = not condition_types.isdisjoint(releases.CONDITIONS_COUNTING_UNFINISHED)
+    counts_unfinished = not condition_types.isdisjoint(CONDITIONS_COUNTING_UNFINISHED)
     if has_dead_peers and not counts_unfinished:
         # This detector ignores the dead nodes, but counts the new ones while they have no routes.
         counts_unfinished, not_ready = True, set()
@@ -110,8 +119,8 @@ def find_problems(node: NodeObject) -> list[Notice]:
             f" {sanitize(condition.get('message') or 'no reason given')}"
         )
         problems.append(describe_node("pod-network-unavailable", name, message))
-    if any(taint.get("key") == releases.NETWORK_TAINT for taint in get_taints(node)):
-        message = f"has the taint {releases.NETWORK_TAINT}, which evicts its Pods"
+    if any(taint.get("key") == NETWORK_TAINT for taint in get_taints(node)):
+        message = f"has the taint {NETWORK_TAINT}, which evicts its Pods"
         problems.append(describe_node("pod-network-taint", name, message))
     return problems
 
@@ -128,13 +137,13 @@ def _find_condition(node: NodeObject) -> Condition | None:
     """
     status = node.get("status") or {}
     by_type = {condition.get("type"): condition for condition in status.get("conditions") or ()}
-    found = [by_type[name] for name in releases.NETWORK_CONDITIONS if name in by_type]
+    found = [by_type[name] for name in NETWORK_CONDITIONS if name in by_type]
     return max(found, key=lambda each: str(each.get("lastHeartbeatTime") or ""), default=None)
 
 
 def is_monitor(pod: PodObject) -> bool:
-    is_in_namespace = get_metadata(pod).get("namespace") == releases.MONITOR_NAMESPACE
-    return is_in_namespace and get_labels(pod).get("app") == releases.MONITOR_APP
+    is_in_namespace = get_metadata(pod).get("namespace") == MONITOR_NAMESPACE
+    return is_in_namespace and get_labels(pod).get("app") == MONITOR_APP
 
 
 def is_pending_monitor(pod: PodObject) -> bool:

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from metalk8s_expand.cluster.health import pod_network
 from metalk8s_expand.cluster.nodes import health
-from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube, explain_forbidden
 from metalk8s_expand.platform.kubernetes.objects import get_name
@@ -67,14 +67,14 @@ def withdraw(kube: Kube, leaving: Collection[str]) -> None:
         edited = {**config_map, "data": {**config_map["data"], "peers": "".join(lines)}}
         explain_forbidden(
             "change the peers of node-problem-detector",
-            lambda: kube.replace_config_map(releases.MONITOR_NAMESPACE, CONFIG_MAP, edited),
+            lambda: kube.replace_config_map(pod_network.MONITOR_NAMESPACE, CONFIG_MAP, edited),
         )
 
 
 def _read(kube: Kube) -> JsonObject | None:
     return explain_forbidden(
         "read the peers of node-problem-detector",
-        lambda: kube.config_map(releases.MONITOR_NAMESPACE, CONFIG_MAP),
+        lambda: kube.config_map(pod_network.MONITOR_NAMESPACE, CONFIG_MAP),
     )
 
 

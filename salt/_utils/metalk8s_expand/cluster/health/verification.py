@@ -25,6 +25,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.members import Member, find_by_node, find_unclaimed
+from metalk8s_expand.cluster.health import pod_network, pod_subnets
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned
 from metalk8s_expand.cluster.nodes.health import explain_broken_member, find_member_problems
@@ -32,7 +33,6 @@ from metalk8s_expand.cluster.nodes.heartbeats import HeartbeatWatch, watch_kubel
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses, get_internal_ip
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot
-from metalk8s_expand.deployments.health import pod_network, pod_subnets
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import DeployError, ExpandError, QuorumError
 from metalk8s_expand.platform.kubernetes.client import Kube
@@ -56,7 +56,6 @@ from metalk8s_expand.platform.messages import (
     describe_node,
     to_notice,
 )
-from metalk8s_expand.runs.journal.reader import read_unfinished
 
 # The name of the cluster's DNS Deployment.
 COREDNS = "coredns"
@@ -373,7 +372,7 @@ def find_addon_problems(
 
 
 def find_undeclared_without_member(
-    cluster: ClusterContext, snapshot: ClusterSnapshot, declared: Collection[str]
+    snapshot: ClusterSnapshot, declared: Collection[str]
 ) -> list[Notice]:
     """Report the etcd Nodes that no run would add back, as after the restore of a snapshot."""
     nodes = snapshot.select_nodes(roles.ETCD) if snapshot.members else []
@@ -390,8 +389,7 @@ def find_undeclared_without_member(
                 build_command("declare", name),
             )
             problems.append(describe_node("undeclared-member-missing", name, message))
-    leaving = read_unfinished(cluster.kube, declared) if problems else {}
-    return [problem for problem in problems if problem.node not in leaving]
+    return problems
 
 
 def find_members_without_role(

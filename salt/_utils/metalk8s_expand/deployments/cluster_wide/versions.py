@@ -12,6 +12,10 @@ import shlex
 from collections.abc import Iterable, Sequence
 
 from metalk8s_expand.cluster.nodes import cordon, health, manifest
+from metalk8s_expand.cluster.nodes.manifest import (
+    APPLIED_VERSION_ANNOTATION,
+    IN_PROGRESS_ANNOTATION,
+)
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_annotations, get_labels
@@ -77,8 +81,8 @@ def explain_interrupted_upgrade(
     version differs from that of any deployed ``control_plane`` Node.
     """
     annotations = get_annotations(node_obj)
-    target = annotations.get(releases.IN_PROGRESS_ANNOTATION) or node.version
-    applied = annotations.get(releases.APPLIED_VERSION_ANNOTATION)
+    target = annotations.get(IN_PROGRESS_ANNOTATION) or node.version
+    applied = annotations.get(APPLIED_VERSION_ANNOTATION)
     if applied:
         is_upgrade = applied != target
     else:
