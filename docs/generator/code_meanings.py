@@ -75,7 +75,6 @@ MEANINGS = {
     "cgroups-v1": (
         "The host uses cgroup v1, which the kubelet rejects by default since Kubernetes 1.35."
     ),
-    "child-process-killed": "A child process of the command was killed before it had finished.",
     "cluster-secret-lost": (
         "A key that the standalone cluster depends on is missing, and must be restored from a"
         " backup."
@@ -120,9 +119,6 @@ MEANINGS = {
     ),
     "deployment-unfinished": (
         "The node's deployment or verification was started and has not finished."
-    ),
-    "discovered-disks-kept": (
-        "The node's DiscoveredPhysicalDisk objects stay, because it keeps its name and its host."
     ),
     "discovered-disks-orphaned": (
         "DiscoveredPhysicalDisk objects will still describe the disks of the removed host."
@@ -693,8 +689,7 @@ MEANINGS = {
         " downgrade first."
     ),
     "virtual-ips-move": (
-        "The node enters or leaves a VirtualIPPool, so addresses may move and their connections"
-        " are cut."
+        "The node leaves a VirtualIPPool, so addresses may move and their connections are cut."
     ),
     "volume-not-mounted": "A local volume is not on the same file system as before the reboot.",
     "volumes-need-preparing": (
@@ -703,7 +698,6 @@ MEANINGS = {
     "volumes-orphaned": (
         "Volumes will still refer to the removed node, and the storage operator cannot delete them."
     ),
-    "volumes-unavailable": "The node's Volumes are unavailable until it has rejoined.",
     "voter-restart-unsafe": "The deployment may restart an etcd voter that the quorum needs.",
     "workload-not-recovered": "A workload has fewer Ready Pods than before a drain.",
     "workload-will-not-return": "A workload would get no running Pod after its eviction.",

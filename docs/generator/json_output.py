@@ -8,7 +8,8 @@ from typing import NamedTuple
 from docs.generator.markdown import format_table
 from metalk8s_expand.cluster.workloads import blocked_pods, loss_rules, placement
 from metalk8s_expand.cluster.workloads.recovery_rules import UnrecoveredWorkloadData
-from metalk8s_expand.deployments.interface.traits import Adjustment, AdjustmentState
+from metalk8s_expand.deployments.cluster_wide.saltenv_inspector import AdjustmentState
+from metalk8s_expand.deployments.metalk8s.adjustments.inspection import Adjustment
 from metalk8s_expand.operations.replacement.rules import Order
 from metalk8s_expand.platform.errors import ErrorData, InvalidFieldData
 
@@ -151,7 +152,7 @@ TABLES = (
             "applies": "`expand` makes the adjustment",
             "not needed": "this deployment does not cause the disruption",
             "unavailable": "the deployment may cause the disruption, and `expand` cannot avoid it",
-            "unknown": "a fault or a timeout prevented the inspection",
+            "unknown": "`verbose=True` was not given, or a fault prevented the inspection",
         },
     ),
 )

@@ -759,16 +759,17 @@ def status(follow=False, certificates=True, verbose=False):
     shown.
 
     ``saltenvs`` has, for each MetalK8s saltenv, its ``version``, whether that release is ``known``,
-    which ``adjustments`` apply to its deployment, and the ``reason`` if some do not. Rendering the
-    saltenvs takes at most 20 seconds.
+    which ``adjustments`` apply to its deployment, and the ``reason`` if some do not. Without
+    ``verbose``, the adjustments are all ``unknown``.
 
     follow
         First stream the progress of the active run until it finishes.
     certificates
         Also query the minions for their certificates.
     verbose
-        Also print the whole overview, the certificates that do not expire soon, the saltenvs, the
-        kubeconfig's path and the cluster's settings with their sources. The JSON always has them.
+        Render each saltenv's deployment to find its adjustments, which takes as long as planning a
+        new node. Also print them, the whole overview, the certificates that do not expire soon, the
+        kubeconfig's path and the cluster's settings with their sources.
 
     CLI Example:
 

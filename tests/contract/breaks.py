@@ -21,6 +21,11 @@ BREAKS: list[str] = [
     "error_codes dns-server-unreachable",
     "error_codes os-unverified",
     "error_codes python-unverified",
+    # These only said that a node that keeps its host keeps its objects.
+    "error_codes discovered-disks-kept",
+    "error_codes volumes-unavailable",
+    # "status" renders the deployments in its own process, and only with "verbose".
+    "error_codes child-process-killed",
 ]
 
 

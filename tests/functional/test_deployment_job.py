@@ -48,13 +48,13 @@ Call a nested runner:
 }
 RUNNER = f"""
 import gc
+import os
 import sys
 import time
 
 sys.path.insert(0, {str(extension.LIBRARY)!r})
 
 from metalk8s_expand.commands.boundary import runner_boundary
-from metalk8s_expand.platform.child_process import ChildCall
 from metalk8s_expand.platform.salt import orchestration_result, orchestrations
 
 
@@ -75,7 +75,10 @@ def start():
 
 @runner_boundary(lambda: __context__, lambda: __opts__)
 def return_much():
-    ChildCall(gc.collect).result()
+    if (child := os.fork()) == 0:
+        gc.collect()
+        os._exit(0)
+    os.waitpid(child, 0)
     return {{"text": "x" * {LARGE_RESULT_SIZE}}}
 """
 

@@ -31,7 +31,7 @@ from metalk8s_expand.cluster.nodes.manifest import (
     APPLIED_VERSION_ANNOTATION,
     IN_PROGRESS_ANNOTATION,
 )
-from metalk8s_expand.deployments.metalk8s import deployment, proxies, releases
+from metalk8s_expand.deployments.metalk8s import deployment, host_profile, proxies, releases
 from metalk8s_expand.operations.expansion.failure_hints import explain_failure
 from metalk8s_expand.platform.salt.orchestration_result import find_first_failure
 from tests import old_salt
@@ -331,7 +331,7 @@ def test_preparation_sets_up_only_the_host(results: Any) -> None:
 
 def test_preparation_pulls_the_images_of_the_release(results: Any) -> None:
     [pull] = list_calls(results["preparation"], "state.high")
-    images = json.loads(read_file(deployment.VERSIONS_FILE))["images"]
+    images = json.loads(read_file(host_profile.VERSIONS_FILE))["images"]
     expected = ["node-problem-detector", "pause"] if is_since(133, 0, 12) else ["pause"]
 
     assert [state["containerd"][1]["name"] for state in pull["kwarg"]["data"].values()] == [

@@ -21,7 +21,6 @@ from metalk8s_expand.platform.errors import ConflictError
 from metalk8s_expand.platform.kubernetes.client import Kube, LeaseClient
 from tests import manifests
 from tests.results import error_of
-from tests.simulation.cluster import SPARE_ADDRESS
 from tests.simulation.removal import create_cluster
 from tests.timing import GENEROUS_S, eventually
 
@@ -269,25 +268,13 @@ def run_disk_command(server, details):
     subprocess.run(argv, env=environment, timeout=GENEROUS_S, check=True)
 
 
-@pytest.mark.parametrize("disks", [True], indirect=True, ids=["selectable"])
+@pytest.mark.parametrize(
+    "disks", [True, False], indirect=True, ids=["selectable", "not-selectable"]
+)
 def test_disks_are_deleted_after_the_removal_by_the_suggested_command(cluster, server, disks):
     run_disk_command(server, cluster.remove("w-1")["follow_up"])
 
     assert disks() == ["w-2-megaraid-0-0"]
-
-
-@pytest.mark.parametrize("disks", [False], indirect=True, ids=["not-selectable"])
-def test_suggested_command_spares_the_disks_of_a_new_host(cluster, kube, server, disks):
-    cluster.declare_like("w-1", "w-1", address=SPARE_ADDRESS)
-    warnings = cluster.replace("w-1", dry_run=True)["removal"]["warning_details"]
-    # The new host has no disk in this slot, and w-2 has lost its own.
-    for name in ("w-1-megaraid-0-1", "w-2-megaraid-0-0"):
-        kube.merge_patch(f"{manifests.DISKS_PATH}/{name}", {"status": {"available": False}})
-
-    for _ in range(2):
-        run_disk_command(server, warnings)
-
-    assert disks() == ["w-1-megaraid-0-0", "w-2-megaraid-0-0"]
 
 
 def test_objects_with_another_uid_are_left_alone(cluster, kube):

@@ -1,4 +1,4 @@
-"""On Salt 3002, a Salt call that hangs blocks no other process, thread or signal."""
+"""On Salt 3002, a Salt call that hangs blocks no other thread or signal."""
 
 from __future__ import annotations
 
@@ -17,9 +17,6 @@ PLUGIN = """
 import logging, os, signal, threading, time
 from pathlib import Path
 
-import psutil
-
-from metalk8s_expand.platform.child_process import ChildCall
 from metalk8s_expand.platform.salt.sls_renderer import open_renderer
 from metalk8s_expand.platform.signals import handle_signals
 from metalk8s_expand.platform.errors import StoppedError
@@ -28,18 +25,6 @@ from metalk8s_expand.platform.errors import StoppedError
 def render(sls):
     with open_renderer(__opts__, "base", {}) as renderer:
         return list(renderer.render(sls, {}))
-
-
-def run():
-    hanging = ChildCall(lambda: render("hanging"), calls_salt=True)
-    while not Path("started").exists():
-        assert not hanging.is_done(wait_s=0.1), hanging.result()
-    [fork] = set(psutil.Process().parent().children()) - {psutil.Process()}
-    states = ChildCall(lambda: render("working"), calls_salt=True).result()
-    hanging.cancel()
-    while fork.status() != psutil.STATUS_ZOMBIE:
-        time.sleep(0.1)
-    return states
 
 
 def interrupt():
@@ -66,11 +51,6 @@ logging.getLogger().handlers = [logging.FileHandler("log")]
 dunders = {"__opts__": salt.config.master_config(os.path.abspath("master")), "__context__": {}}
 print(json.dumps(call_plugin(os.getcwd(), "plugin.py", sys.argv[1], (), {}, dunders)))
 """
-
-
-@pytest.mark.slow
-def test_hanging_call_blocks_no_other_and_ends_when_it_is_canceled(tmp_path):
-    assert call_plugin(tmp_path, "run") == ["Works"]
 
 
 @pytest.mark.slow

@@ -6,7 +6,6 @@ import mock
 import pytest
 
 from metalk8s_expand.cluster.certificates import collection
-from metalk8s_expand.deployments.cluster_wide import saltenv_inspector
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
 from metalk8s_expand.platform.salt import cache
@@ -143,10 +142,6 @@ class TestText:
 
         for detail in (cluster.saltenv, "kubelet-client", "API proxies", "Kubeconfig"):
             assert (detail in brief, detail in verbose) == (False, True), detail
-
-    def test_deployment_is_not_rendered_for_text_that_omits_it(self, cluster):
-        with mock.patch.object(saltenv_inspector, "ChildCall", side_effect=AssertionError):
-            assert "4 of 4 ready" in show(cluster, "status")
 
     def test_problems_come_first(self, cluster):
         cluster.cordon("w-2")

@@ -25,9 +25,7 @@ from metalk8s_expand.cluster.config import sources
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import client
 from metalk8s_expand.cluster.health import verification
-from metalk8s_expand.deployments.cluster_wide import saltenv_inspector
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection
-from metalk8s_expand.deployments.metalk8s.adjustments.inspection import Inspection
 from metalk8s_expand.operations.preflight import findings, next_boot, peer_ports, trials
 from metalk8s_expand.operations.removal import operation
 from metalk8s_expand.operations.removal.planning import discovery
@@ -48,10 +46,6 @@ _ORIGINALS = {}
 _RENDERED = {}
 # Without this, inspecting those results would take a third of a search.
 _INSPECTED = {}
-# What ``status`` gets instead of a child process that renders the deployment.
-_NO_INSPECTION = SimpleNamespace(
-    is_done=lambda wait_s: True, result=Inspection, cancel=lambda: None
-)
 # Copying clusters creates many objects, and each full collection also visits all of Salt's.
 GC_THRESHOLD = 50_000
 
@@ -116,7 +110,6 @@ def connect_for_search():
             salt_loaders.cache_module_searches(),
             _replace([(storage, "save_html_report", lambda *arguments: "report.html")]),
             _replace([(capacity, "ensure_space", lambda opts: None)]),
-            mock.patch.object(saltenv_inspector, "ChildCall", lambda *_, **__: _NO_INSPECTION),
             mock.patch.object(inspection, "_inspect_roles", _remember(inspection._inspect_roles)),
             mock.patch.object(ipaddress, "ip_address", cache(ipaddress.ip_address)),
         ):

@@ -82,8 +82,6 @@ class SaltProcess:
 
     def call_target(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Call a function or class of ``salt_calls``."""
-        if name == dispatch.FORK:
-            return self._switch_to_fork()
         return self.request(None, name, args, kwargs)
 
     def request(
@@ -112,13 +110,6 @@ class SaltProcess:
                 return wire.receive(connection)
         finally:
             self._is_waiting = was_waiting
-
-    def _switch_to_fork(self) -> None:
-        """Send a new control socket instead of a request, which makes Salt's process fork."""
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with theirs, self._control:
-            socket.send_fds(self._control, [b"\1"], [theirs.fileno()])
-        self._control = ours
 
     def _take_released(self) -> list[int]:
         object_ids = []

@@ -6,7 +6,7 @@ import signal
 import socket
 import subprocess
 import threading
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from multiprocessing.connection import Connection
 from multiprocessing.reduction import recvfds
 from typing import Any, Iterator, List
@@ -32,8 +32,8 @@ def run_child(tree: str, server: Server) -> int:
         with child_end:
             child = _start(tree, child_end.fileno())
         try:
-            with _forward_signals(child) as forwarded, ExitStack() as forks:
-                _serve(control, child, server, forks)
+            with _forward_signals(child) as forwarded:
+                _serve(control, child, server)
                 exit_code = child.wait()
         finally:
             if child.poll() is None:
@@ -52,9 +52,7 @@ def _start(tree: str, control_fd: int) -> "subprocess.Popen[bytes]":
     return subprocess.Popen(command, pass_fds=[control_fd], start_new_session=True)
 
 
-def _serve(
-    control: socket.socket, child: "subprocess.Popen[bytes]", server: Server, forks: ExitStack
-) -> None:
+def _serve(control: socket.socket, child: "subprocess.Popen[bytes]", server: Server) -> None:
     """Handle requests one at a time: Salt forks to start a job, which is unsafe with threads."""
     poller = select.poll()
     poller.register(control, select.POLLIN)
@@ -68,45 +66,8 @@ def _serve(
         with socket.socket(socket.AF_UNIX, fileno=request_fd) as received:
             # A Salt module may have set a default timeout for all sockets.
             received.setblocking(True)
-            # A request has a stream socket. The other type is a new control socket.
-            if received.getsockopt(socket.SOL_SOCKET, socket.SO_TYPE) == socket.SOCK_SEQPACKET:
-                forks.callback(_kill_fork, _serve_in_fork(received, server))
-            else:
-                _handle(received.detach(), server)
-
-
-def _handle(request_fd: int, server: Server) -> None:
-    with Connection(request_fd) as connection:
-        server.handle(connection)
-
-
-def _serve_in_fork(control: socket.socket, server: Server) -> int:
-    """Fork a process that serves a control socket until its other end closes. Return its PID."""
-    pid = os.fork()
-    if pid:
-        return pid
-    try:
-        threading.Thread(target=_exit_on_hangup, args=(control,), daemon=True).start()
-        while True:
-            [request_fd] = recvfds(control, 1)
-            _handle(request_fd, server)
-    finally:
-        # The cleanup code further up the stack belongs to the parent.
-        os._exit(0)
-
-
-def _exit_on_hangup(control: socket.socket) -> None:
-    """Exit once nobody waits for a response, even in the middle of a call."""
-    poller = select.poll()
-    poller.register(control, select.POLLHUP)
-    poller.poll()
-    os._exit(0)
-
-
-def _kill_fork(pid: int) -> None:
-    with suppress(ProcessLookupError, ChildProcessError):
-        os.kill(pid, signal.SIGKILL)
-        os.waitpid(pid, 0)
+            with Connection(received.detach()) as connection:
+                server.handle(connection)
 
 
 @contextmanager

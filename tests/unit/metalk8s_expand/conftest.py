@@ -6,14 +6,11 @@ import copy
 import socket
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import mock
 import pytest
 
-from metalk8s_expand.deployments.cluster_wide import saltenv_inspector
-from metalk8s_expand.deployments.metalk8s.adjustments.inspection import Inspection
 from metalk8s_expand.platform.ssh import client as ssh_command
 from metalk8s_expand.platform.ssh.diagnosis import build_error
 from metalk8s_expand.platform.ssh.failures import SSHFailure
@@ -36,13 +33,11 @@ def clock() -> FakeClock:
 
 @pytest.fixture
 def child_processes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Replace a runner's processes: hosts refuse SSH, and ``status`` finds nothing to adjust."""
+    """Replace a runner's processes: hosts refuse SSH."""
 
     def refuse(target, *arguments):
         raise build_error(target, SSHFailure("connection-refused", "connection refused"))
 
-    child = SimpleNamespace(is_done=lambda wait_s: True, result=Inspection, cancel=lambda: None)
-    monkeypatch.setattr(saltenv_inspector, "ChildCall", lambda *_, **__: child)
     monkeypatch.setattr(ssh_command, "run", refuse)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from contextlib import closing, nullcontext
+from contextlib import closing
 from pathlib import Path
 
 from metalk8s_expand import supported
@@ -23,7 +23,7 @@ from metalk8s_expand.cluster.config.sources import (
 )
 from metalk8s_expand.cluster.hosts import duplicates, unverified_hosts
 from metalk8s_expand.commands.context import CommandContext, Result
-from metalk8s_expand.deployments.cluster_wide.saltenv_inspector import SaltenvInspector
+from metalk8s_expand.deployments.cluster_wide.saltenv_inspector import describe_saltenvs
 from metalk8s_expand.operations.queue.diagnosis import find_queue_problems
 from metalk8s_expand.operations.queue.rules import format_requests
 from metalk8s_expand.operations.queue.store import read_requests
@@ -75,14 +75,10 @@ def status(
 
     settings, values, warnings, error = _read_configuration(ctx)
     kubeconfig = find_kubeconfig(ctx.opts)
-    # Rendering ``deploy_node`` takes longer than all the rest, so it is only done to be shown.
-    shows_saltenvs = verbose or not ctx.renders_text
-    inspector = SaltenvInspector(cluster, settings, ctx.clock) if shows_saltenvs else None
-    with closing(inspector) if inspector else nullcontext(), cluster.kube.cache_node_lists():
+    with cluster.kube.cache_node_lists():
         result, data = _read_status(ctx, settings, with_certificates, warnings, error)
-        saltenvs = inspector.collect() if inspector else {}
 
-    data["saltenvs"] = saltenvs
+    saltenvs = data["saltenvs"] = describe_saltenvs(cluster, settings, verbose)
     data["configuration"] = {
         "kubeconfig": kubeconfig.as_dict(),
         "cluster": values.as_dict(),

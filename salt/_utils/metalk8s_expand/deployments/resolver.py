@@ -51,10 +51,8 @@ def find_role_blockers(files: FileServer, nodes: Sequence[NodeSpec]) -> dict[str
         ]
         # A saltenv that cannot deploy at all is reported by find_saltenv_blockers, more helpfully.
         if missing and files.has_sls(saltenv.ORCHESTRATION, saltenv_name):
-            hint = "remove it from" if len(missing) < len(node.roles) else "replace it with node in"
             blockers[node.name] = (
                 f"{node.name} is declared with the role {', '.join(missing)}, which the saltenv"
-                f" {saltenv_name} does not have: {hint} the node's roles, or first upgrade the"
-                " cluster to a version of MetalK8s that has it"
+                f" {saltenv_name} does not have: declare other roles, or first upgrade MetalK8s"
             )
     return blockers

@@ -8,7 +8,6 @@ import mock
 import pytest
 
 from metalk8s_expand.operations.expansion.operation import Expansion
-from metalk8s_expand.platform.child_process import ChildCall
 from metalk8s_expand.platform.clock import NEXT_TURN, Pending, TickingClock, Wait, poll
 from metalk8s_expand.platform.salt.orchestrations import Orchestrations
 from metalk8s_expand.runs.context import RunContext
@@ -58,19 +57,14 @@ def test_long_pause_holds_up_neither_the_lock_nor_the_journal_nor_other_nodes(cl
     assert expand_with_step(cluster, pause)["ok"]
 
 
-@pytest.mark.parametrize(
-    "fork",
-    [lambda opts: Orchestrations(opts).start("1", "sls", "base", {}), lambda opts: ChildCall(int)],
-    ids=["orchestration", "child process"],
-)
 @mock.patch("metalk8s_expand.platform.salt.orchestrations.RunnerJob", None)
-def test_fork_is_rejected_while_the_lock_is_kept_alive(cluster, clock, fork):
+def test_fork_is_rejected_while_the_lock_is_kept_alive(cluster, clock):
     run = RunContext(cluster.context, clock, None, FakeLock(clock), None, str, None)
     with run.keep_alive():
         with run.keep_alive(interruptible=True):
             pass
         with pytest.raises(RuntimeError, match="fork"):
-            fork(cluster.opts)
+            Orchestrations(cluster.opts).start("1", "sls", "base", {})
 
 
 def test_job_that_starts_while_the_lock_is_kept_alive_fails_only_its_node(cluster):

@@ -149,7 +149,7 @@ def _identify_operation(runner: RunnerProcess) -> str | None:
     if any(word in ORCHESTRATE_FUNCTIONS for word in words):
         for sls in SLS_SEPARATORS.split(" ".join(words)):
             if (
-                sls.startswith(releases.ORCHESTRATION_PREFIXES)
+                sls.startswith(releases.ORCHESTRATION_PREFIX)
                 and sls != releases.BACKUP_REPLICATION.name
             ):
                 return sls

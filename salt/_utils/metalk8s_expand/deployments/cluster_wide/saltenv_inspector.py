@@ -1,117 +1,86 @@
-"""Inspect the saltenvs for ``status``, within a time limit.
-
-Rendering takes seconds, and a template or an external pillar can block indefinitely. Each saltenv
-is therefore rendered in a child process, while ``status`` reads the cluster.
-"""
+"""Tell ``status`` which release each MetalK8s saltenv has, and which adjustments apply to it."""
 
 from __future__ import annotations
 
 import logging
-from functools import partial
+from typing import Any
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments import detection
-from metalk8s_expand.deployments.interface.traits import Adjustment, AdjustmentState, SaltenvData
-from metalk8s_expand.deployments.metalk8s.adjustments.inspection import (
-    Inspection,
-    inspect_deployment,
-)
-from metalk8s_expand.deployments.metalk8s.adjustments.known_states import (
-    SAMPLE_ADDRESS,
-    SAMPLE_NAME,
-)
+from metalk8s_expand.deployments.metalk8s.adjustments.inspection import Adjustment, inspect_nodes
+from metalk8s_expand.deployments.metalk8s.adjustments.known_states import SAMPLE_NAME
 from metalk8s_expand.deployments.metalk8s.releases import is_known_release
-from metalk8s_expand.platform.child_process import ChildCall
-from metalk8s_expand.platform.clock import Clock
-from metalk8s_expand.platform.errors import ExpandError, UnreachableError
-from metalk8s_expand.platform.salt import saltenv
+from metalk8s_expand.platform.enums import StrEnum
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.salt.saltenv import PREFIX, format_saltenv
 from metalk8s_expand.platform.sanitize import sanitize
 
 log = logging.getLogger(__name__)
 
-
-# For all saltenvs together.
-TIMEOUT_S = 20
-
-# A node with these roles needs every adjustment. The sample is never contacted.
+# A node with these roles needs every adjustment.
 SAMPLE_ROLES = (roles.MASTER, roles.ETCD, roles.INFRA)
 
 
-class SaltenvInspector:
-    """Inspects all MetalK8s saltenvs in the background. The caller must ``close`` it."""
+class AdjustmentState(StrEnum):
+    """Whether ``expand`` would make an adjustment in a saltenv."""
 
-    def __init__(self, cluster: ClusterContext, settings: Settings, clock: Clock) -> None:
-        self._clock = clock
-        self._deadline = clock.monotonic() + TIMEOUT_S
-        self._children = {
-            version: ChildCall(
-                partial(inspect_saltenv, cluster, settings, version), calls_salt=True
-            )
-            for version in _list_versions(cluster)
-        }
-
-    def collect(self) -> dict[str, SaltenvData]:
-        """Wait for the results, and return them by saltenv. Call this only once."""
-        return {
-            saltenv.format_saltenv(version): describe_saltenv(version, self._wait_for(child))
-            for version, child in self._children.items()
-        }
-
-    def close(self) -> None:
-        for child in self._children.values():
-            child.cancel()
-
-    def _wait_for(self, child: ChildCall[Inspection]) -> Inspection:
-        if not child.is_done(wait_s=max(self._deadline - self._clock.monotonic(), 0)):
-            reason = f"{saltenv.ORCHESTRATION} did not render within {TIMEOUT_S} s"
-            return Inspection(reason=reason, has_failed=True)
-        try:
-            return child.result()
-        except ExpandError as error:
-            return Inspection(reason=error.message, has_failed=True)
+    APPLIES = "applies"
+    NOT_NEEDED = "not needed"
+    UNAVAILABLE = "unavailable"
+    UNKNOWN = "unknown"
 
 
-def _list_versions(cluster: ClusterContext) -> list[str]:
-    """Return the version of each saltenv that has MetalK8s's own deployment."""
+_UNKNOWN = dict.fromkeys(Adjustment, AdjustmentState.UNKNOWN)
+
+
+def describe_saltenvs(
+    cluster: ClusterContext, settings: Settings, verbose: bool
+) -> dict[str, dict[str, Any]]:
+    """Only ``verbose`` renders the deployments, which takes longer than the rest of ``status``."""
     try:
-        names = [name for name in cluster.files.saltenvs() if name.startswith(saltenv.PREFIX)]
-        versions = [name.removeprefix(saltenv.PREFIX) for name in names]
-        return [version for version in versions if detection.is_metalk8s(cluster, version)]
+        names = [name for name in cluster.files.saltenvs() if name.startswith(PREFIX)]
+        versions = [name.removeprefix(PREFIX) for name in names]
+        versions = [version for version in versions if detection.is_metalk8s(cluster, version)]
     except UnreachableError as error:
         log.warning("cannot list the saltenvs: %s", error.message)
-        return []
+        return {}
+    described = {}
+    for version in versions:
+        states, reason = _UNKNOWN, "only verbose=True inspects the deployment"
+        if verbose:
+            states, reason = _inspect(cluster, settings, version)
+        described[format_saltenv(version)] = {
+            "version": version,
+            "known": is_known_release(version),
+            "adjustments": {key.value: state.value for key, state in states.items()},
+            "reason": sanitize(reason) or None,
+        }
+    return described
 
 
-def inspect_saltenv(cluster: ClusterContext, settings: Settings, version: str) -> Inspection:
-    """Render the deployment of a sample node. This runs in a child process."""
-    sample = NodeSpec(SAMPLE_NAME, version, SAMPLE_ROLES, taints=(), address=SAMPLE_ADDRESS)
-    # The parent process is still using the connections of ``cluster``.
-    return inspect_deployment(ClusterContext.from_opts(cluster.opts), settings, sample)
-
-
-def describe_saltenv(version: str, inspection: Inspection) -> SaltenvData:
-    def classify(is_adjusted: object, disrupts: bool) -> AdjustmentState:
-        if inspection.has_failed:
-            return AdjustmentState.UNKNOWN
-        if disrupts:
-            return AdjustmentState.UNAVAILABLE
-        return AdjustmentState.APPLIES if is_adjusted else AdjustmentState.NOT_NEEDED
-
+def _inspect(
+    cluster: ClusterContext, settings: Settings, version: str
+) -> tuple[dict[Adjustment, AdjustmentState], str]:
+    sample = NodeSpec(SAMPLE_NAME, version, SAMPLE_ROLES, taints=())
+    try:
+        inspection = inspect_nodes(cluster, settings, [sample])[SAMPLE_NAME]
+    except UnreachableError as error:
+        return _UNKNOWN, error.message
+    adjustments = inspection.adjustments
+    if adjustments.inspection_error:
+        return _UNKNOWN, adjustments.inspection_error
+    state_ids = {
+        Adjustment.CONTROLLER_MANAGER: adjustments.skipped,
+        Adjustment.COREDNS: adjustments.deferred,
+        Adjustment.ETCD_LEARNER: adjustments.registration,
+        Adjustment.UNCORDON: adjustments.skipped_uncordon,
+    }
     states = {
-        Adjustment.CONTROLLER_MANAGER: classify(
-            inspection.skipped, inspection.kills_controller_manager
-        ),
-        Adjustment.COREDNS: classify(inspection.deferred, inspection.restarts_dns),
-        Adjustment.ETCD_LEARNER: classify(True, not inspection.accepts_learner),
-        Adjustment.UNCORDON: classify(inspection.skipped_uncordon, inspection.uncordons),
+        key: AdjustmentState.APPLIES if ids else AdjustmentState.NOT_NEEDED
+        for key, ids in state_ids.items()
     }
-    needs_reason = inspection.has_failed or AdjustmentState.UNAVAILABLE in states.values()
-    return {
-        "version": version,
-        "known": is_known_release(version),
-        "adjustments": {adjustment.value: state.value for adjustment, state in states.items()},
-        "reason": sanitize(inspection.reason) if needs_reason else None,
-    }
+    states.update(dict.fromkeys(inspection.unavailable, AdjustmentState.UNAVAILABLE))
+    return states, "; ".join(dict.fromkeys(inspection.unavailable.values()))

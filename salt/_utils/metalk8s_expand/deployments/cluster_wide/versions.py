@@ -38,14 +38,13 @@ def rank(version: str) -> tuple[list[int], bool, list[str]]:
 def build_resume_hint(target: str, installed: Iterable[str]) -> Hint:
     """Say how to finish the change to ``target``. Only the newest release's scripts may run."""
     newest = max([target, *installed], key=rank)
-    kind, script = "upgrade", releases.UPGRADE_SCRIPT
-    if newest != target:
-        kind, script = "downgrade", releases.DOWNGRADE_SCRIPT
+    kind = "upgrade" if newest == target else "downgrade"
     # These may come from annotations.
     version, newest = (shlex.quote(sanitize(each)) for each in (target, newest))
+    script = f"{releases.ISO.format(newest)}/{kind}.sh"
     return Hint(
         f"to resume an interrupted {kind} to {version}, run on the bootstrap node: ",
-        Command(script.format(version=version, newest=newest)),
+        Command(script if kind == "upgrade" else f"{script} --destination-version {version}"),
     )
 
 

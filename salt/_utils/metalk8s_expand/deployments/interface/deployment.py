@@ -116,12 +116,6 @@ class Installer:
         """Decide which states to skip or postpone for these nodes, and how they join etcd."""
         return AdjustmentPlan()
 
-    def predict_side_effects(
-        self, cluster: ClusterContext, nodes: Sequence[NodeSpec], current: Mapping[str, NodeObject]
-    ) -> list[Notice]:
-        """Return how add-ons react once these nodes are registered as they are declared."""
-        return []
-
     def set_up_preparation(
         self, run: RunContext, node: NodeSpec, states: PreparationStates
     ) -> Mapping[str, object]:

@@ -94,22 +94,6 @@ class NetworkPlugin:
 
 
 @dataclass(frozen=True)
-class Planes:
-    """How a deployment configures its two host networks, which may be the same.
-
-    The control plane carries the traffic of Kubernetes and Salt, and the workload plane that of
-    Pods. The deployment uses the host's first address in each, whichever address is declared.
-    """
-
-    # The file on the bootstrap node that defines them, and two of its keys.
-    file: str
-    control_plane_key: str
-    mtu_key: str
-    # The grain, and the key in it, with a node's address in the workload plane.
-    workload_address_grain: tuple[str, str]
-
-
-@dataclass(frozen=True)
 class HostProfile:
     """Everything in which the preflight checks differ between deployments."""
 
@@ -141,8 +125,10 @@ class HostProfile:
     removes_old_interfaces: bool
 
     network_plugin: NetworkPlugin
-    # None if all traffic uses the node's declared address.
-    planes: Planes | None
+    # The grain, and the key in it, with a node's address in the workload plane, which carries the
+    # traffic of Pods. The deployment then uses the host's first address in each plane, whichever
+    # is declared. None if all traffic uses the declared address.
+    workload_address_grain: tuple[str, str] | None
     # How to give CoreDNS an upstream name server. None if it uses those of its host.
     dns_upstream_hint: str | None
     # Whether it sets the kubelet's resolvConf, by default to bypass the stub of systemd-resolved.

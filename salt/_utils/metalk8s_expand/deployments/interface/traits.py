@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, TypedDict
+from typing import Any
 
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.failure_rules import FailureRule
@@ -31,21 +31,12 @@ class EtcdJoin(StrEnum):
     VOTER = "voter"
 
 
-class AdjustmentsData(TypedDict):
-    """The JSON form of ``Adjustments``."""
-
-    skipped: list[str]
-    deferred: list[str]
-    etcd_join: str | None
-    skipped_uncordon: list[str]
-
-
 @dataclass(frozen=True)
 class PreparationStates:
     """The part of a deployment that can run before the node has a Node. The keys are state IDs."""
 
-    # The rendered states that install a minion, and those that then run on it. Both are empty if
-    # the saltenv has an SLS for the preparation.
+    # The states that install a minion, and those that then run on it, as the arguments of each
+    # state function. Both are empty if the saltenv has an SLS for the preparation.
     over_ssh: Mapping[str, Any] = field(default_factory=dict)
     on_minion: Mapping[str, Any] = field(default_factory=dict)
     # The states that the deployment of a prepared host skips, and those that get other arguments.
@@ -57,11 +48,7 @@ class PreparationStates:
 
 @dataclass(frozen=True)
 class Adjustments:
-    """How a run modifies the deployment of one node.
-
-    To protect the running cluster, it may disable disruptive states and add the etcd member as a
-    learner first.
-    """
+    """How a run modifies the deployment of one node, to protect the running cluster."""
 
     # IDs of the states that kill the controller managers.
     skipped: tuple[str, ...] = ()
@@ -109,7 +96,7 @@ class Adjustments:
             overrides.setdefault(state_id, {})["tgt"] = node
         return overrides
 
-    def as_dict(self) -> AdjustmentsData:
+    def as_dict(self) -> dict[str, Any]:
         return {
             "skipped": list(self.skipped),
             "deferred": list(self.deferred),
@@ -157,42 +144,3 @@ class Traits:
     required_services: tuple[str, ...] = ()
     # Matches the failure of a state that was rendered while one of those had no ready endpoint.
     no_endpoint_pattern: str = ""
-    # What else limits the time in which a learner has to copy the database.
-    slow_learner_hint: str = ""
-
-
-class Adjustment(StrEnum):
-    """A change that makes MetalK8s's deployment of a node less disruptive."""
-
-    # The controller managers are not killed.
-    CONTROLLER_MANAGER = "controller_manager"
-    # CoreDNS restarts once per run, instead of once per infra node.
-    COREDNS = "coredns"
-    # A new etcd member joins as a learner.
-    ETCD_LEARNER = "etcd_learner"
-    # A node is uncordoned only once it is verified.
-    UNCORDON = "uncordon"
-
-
-class AdjustmentState(StrEnum):
-    """Whether ``expand`` would make an adjustment in a saltenv."""
-
-    APPLIES = "applies"
-    # The deployment does not cause this disruption.
-    NOT_NEEDED = "not needed"
-    # The deployment may cause this disruption, and it is not avoided.
-    UNAVAILABLE = "unavailable"
-    # A fault or a timeout prevented the inspection.
-    UNKNOWN = "unknown"
-
-
-class SaltenvData(TypedDict):
-    """The MetalK8s release in a saltenv, and the adjustments to its deployment."""
-
-    version: str
-    # Whether this extension was checked against that release.
-    known: bool
-    # A value of ``AdjustmentState`` for each value of ``Adjustment``.
-    adjustments: dict[str, str]
-    # Why adjustments are unavailable or unknown, or None if none is.
-    reason: str | None

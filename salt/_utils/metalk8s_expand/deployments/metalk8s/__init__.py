@@ -1,11 +1,8 @@
-"""What this extension knows about MetalK8s and its releases.
+"""What this extension knows about MetalK8s. Start at ``deployment``, which calls the others.
 
-Start at ``deployment``, which implements ``deployments/interface`` by calling the
-other modules. The names that differ between releases are in ``releases``.
-
-- To add a node, ``adjustments`` decides how ``deploy_node`` runs, and ``preparation`` runs its host
-  states ahead of time. ``leftovers`` clears what an earlier attempt has left on the host, and
-  ``dependents`` lists what is left to the operator.
+- To add a node, ``adjustments`` decides how ``deploy_node`` runs, and ``preparation`` and
+  ``host_check`` run parts of it ahead of time. ``leftovers`` clears what an earlier attempt has
+  left on the host, and ``dependents`` lists what is left to the operator.
 - When the API servers change, ``proxies`` finds the outdated API proxies. ``proxy_reload`` reloads
   them, or else restarts them.
 - To remove a node, ``cluster_wide/removal.py`` uses ``dependents``, ``registry`` and

@@ -26,10 +26,11 @@ from metalk8s_expand.deployments.interface.deployment import (
     PillarReader,
     ProxyScope,
 )
-from metalk8s_expand.deployments.interface.host_profile import HostRequirements, PackageSet
+from metalk8s_expand.deployments.interface.host_profile import HostRequirements
 from metalk8s_expand.deployments.interface.traits import Traits
 from metalk8s_expand.deployments.metalk8s import (
     dependents,
+    host_check,
     host_profile,
     leftovers,
     preparation,
@@ -39,11 +40,7 @@ from metalk8s_expand.deployments.metalk8s import (
 )
 from metalk8s_expand.deployments.metalk8s.address_families import ensure_families_supported
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection
-from metalk8s_expand.deployments.metalk8s.host_profile import (
-    DEFAULTS_FILE,
-    PROFILE,
-    parse_host_requirements,
-)
+from metalk8s_expand.deployments.metalk8s.host_profile import DEFAULTS_FILE, VERSIONS_FILE
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.failure_rules import FailureRule
 from metalk8s_expand.platform.kubernetes.objects import (
@@ -51,7 +48,7 @@ from metalk8s_expand.platform.kubernetes.objects import (
     NodeObject,
     get_annotations,
 )
-from metalk8s_expand.platform.messages import Command, Notice
+from metalk8s_expand.platform.messages import Command
 from metalk8s_expand.platform.parsing.schema import as_mapping, get_nested_string
 from metalk8s_expand.platform.salt.minions import Minions
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
@@ -60,6 +57,8 @@ from metalk8s_expand.runs.operation import Operation
 
 log = logging.getLogger(__name__)
 
+# MetalK8s configures containerd to pull images with this prefix from the bootstrap node.
+REGISTRY = "metalk8s-registry-from-config.invalid"
 
 # Jinja's error when a state takes the first address of a Service that has none. Since 133.0.17,
 # MetalK8s has an error of its own for the repositories.
@@ -130,32 +129,21 @@ TRAITS = Traits(
     failure_rules=_FAILURE_RULES,
     required_services=tuple(host_profile.PROFILE.endpoint_services.values()),
     no_endpoint_pattern=_NO_ENDPOINT_PATTERN,
-    slow_learner_hint=(
-        "a copy that takes over four minutes needs a faster link or a smaller database, because"
-        " MetalK8s's startup probe restarts it"
-    ),
 )
-
-VERSIONS_FILE = "metalk8s/versions.json"
-FIRST_ROCKY_RELEASE = 8
-
-# MetalK8s configures containerd to pull images with this prefix from the bootstrap node.
-REGISTRY = "metalk8s-registry-from-config.invalid"
 
 
 class MetalK8sInstaller(Installer):
     """Protects the running cluster from the disruptive states of MetalK8s's deployment."""
 
     set_up_preparation = staticmethod(preparation.set_up)
-    check_prepared_hosts = staticmethod(preparation.check_hosts)
-    check_new_host = staticmethod(preparation.check_new_host)
+    check_prepared_hosts = staticmethod(host_check.check_minions)
+    check_new_host = staticmethod(host_check.check_over_ssh)
     clear_salt_leftovers = staticmethod(leftovers.clear_salt)
     clear_stale_etcd = staticmethod(leftovers.clear_stale_etcd)
     find_follow_up = staticmethod(dependents.find_follow_up)
 
     def read_kubelet_version(self, cluster: ClusterContext, version: str) -> str | None:
-        document = read_versions(cluster, version)
-        return get_nested_string(document, "kubernetes", "version")
+        return get_nested_string(_read_versions(cluster, version), "kubernetes", "version")
 
     def plan_adjustments(
         self,
@@ -167,11 +155,6 @@ class MetalK8sInstaller(Installer):
         # Rendering takes seconds, in which the minions can answer what the plan will ask next.
         proxies.prefetch_jobs(cluster, of_workers=any(node.is_master for node in nodes))
         return inspection.plan_adjustments(cluster, settings, nodes, members)
-
-    def predict_side_effects(
-        self, cluster: ClusterContext, nodes: Sequence[NodeSpec], current: Mapping[str, NodeObject]
-    ) -> list[Notice]:
-        return dependents.warn_about_arrivals(cluster.kube, nodes, current)
 
     def explain_unfinished(self, node_obj: NodeObject) -> str | None:
         version = get_annotations(node_obj).get(IN_PROGRESS_ANNOTATION)
@@ -191,57 +174,18 @@ class MetalK8sInstaller(Installer):
 INSTALLER = MetalK8sInstaller(TRAITS)
 
 
-def read_requirements(cluster: ClusterContext, version: str) -> HostRequirements:
-    """Return the supported systems and their packages. Both are empty if they are unknown."""
-    packages = as_mapping(read_versions(cluster, version).get("packages"))
-    package_sets = {}
-    # The lists are the same for all systems of the family, and so are the repositories.
-    for release, listed in as_mapping(packages.get("redhat")).items():
-        versions = {
-            str(name): _get_exact_version(each) for name, each in as_mapping(listed).items()
-        }
-        path = f"{format_saltenv(version)}/redhat/{release}"
-        package_sets[str(release)] = PackageSet(path, versions)
-    return HostRequirements(systems=_list_systems(packages), package_sets=package_sets)
-
-
-def _get_exact_version(package: object) -> str:
-    version = str(as_mapping(package).get("version") or "")
-    return version if version[:1].isdigit() else ""
-
-
-def _list_systems(packages: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
-    """Return the major releases of each system, by its ID in os-release."""
-    systems = {}
-    for name, by_release in packages.items():
-        keys = map(str, by_release) if isinstance(by_release, Mapping) else ()
-        releases = tuple(filter(str.isdecimal, keys))
-        if name == "centos":
-            # The later entries are for Rocky Linux with the grain ``os: CentOS``. MetalK8s does not
-            # support CentOS Stream.
-            releases = tuple(each for each in releases if int(each) < FIRST_ROCKY_RELEASE)
-        if releases:
-            systems["rhel" if name == "redhat" else str(name)] = releases
-    # Rocky Linux gets RHEL's packages. Before 134, it has no entry of its own.
-    if "rhel" in systems:
-        releases = tuple(each for each in systems["rhel"] if int(each) >= FIRST_ROCKY_RELEASE)
-        systems.setdefault("rocky", releases)
-    return systems
-
-
-def read_versions(cluster: ClusterContext, version: str) -> Mapping[str, Any]:
+def _read_versions(cluster: ClusterContext, version: str) -> Mapping[str, Any]:
     try:
-        document = cluster.files.read_yaml(VERSIONS_FILE, format_saltenv(version))
+        return as_mapping(cluster.files.read_yaml(VERSIONS_FILE, format_saltenv(version)))
     except UnreachableError as error:
         log.warning("cannot read %s of %s: %s", VERSIONS_FILE, version, error.message)
         return {}
-    return document if isinstance(document, Mapping) else {}
 
 
 class MetalK8s(Deployment):
     """Every supported release of MetalK8s. Their differences are in ``releases``."""
 
-    host_profile = PROFILE
+    host_profile = host_profile.PROFILE
     installer = INSTALLER
 
     def ensure_supported(self, cluster: ClusterContext, settings: Settings) -> None:
@@ -251,13 +195,12 @@ class MetalK8s(Deployment):
         self, cluster: ClusterContext, version: str, read_pillar: PillarReader
     ) -> HostRequirements:
         defaults = cluster.files.read_yaml(DEFAULTS_FILE, format_saltenv(version))
-        supported = read_requirements(cluster, version)
-        if defaults is None:
-            return supported
+        pillar = {} if defaults is None else read_pillar()
+        versions = _read_versions(cluster, version)
         return replace(
-            parse_host_requirements(defaults, read_pillar()),
-            systems=supported.systems,
-            package_sets=supported.package_sets,
+            host_profile.parse_host_requirements(defaults, pillar),
+            systems=host_profile.parse_systems(versions),
+            package_sets=host_profile.parse_package_sets(versions, version),
         )
 
     def monitors_pod_network(self, cluster: ClusterContext, version: str) -> bool:
@@ -267,7 +210,7 @@ class MetalK8s(Deployment):
         self, cluster: ClusterContext, version: str, node: str, read_pillar: PillarReader
     ) -> str:
         # The proxy's Alpine build of nginx is already on the node, whichever its registry.
-        pod = cluster.kube.pod(SYSTEM_NAMESPACE, f"apiserver-proxy-{node}") or {}
+        pod = cluster.kube.pod(SYSTEM_NAMESPACE, f"{releases.PROXY_POD}-{node}") or {}
         for each in (pod.get("spec") or {}).get("containers") or ():
             if each.get("name") == "nginx" and (image := get_nested_string(each, "image")):
                 return image
@@ -278,8 +221,7 @@ class MetalK8s(Deployment):
         return f"{registry}/{saltenv}/metalk8s-utils:{version}"
 
     def describe_renewal(self, cluster: ClusterContext, version: str) -> Renewal:
-        sls = releases.RENEW_CERTS.name
-        command = Command(f"salt-run state.orchestrate {sls} saltenv={format_saltenv(version)}")
+        command = releases.RENEW_CERTS.build_command(version)
 
         def build_command(node: str, path: str) -> Command:
             pillar = json.dumps({"orchestrate": {"target": node, "certificates": [path]}})

@@ -1,8 +1,8 @@
 """What MetalK8s's deployment needs from a host and does to it.
 
 It stops if a host has a conflicting package or service, if a required port is in use, or if a file
-overrides a required sysctl. It takes these lists from a file in the saltenv. The preflight checks
-use the same file, to find such problems before a deployment starts.
+overrides a required sysctl. It takes these lists from files in the saltenv. The preflight checks
+use the same files, to find such problems before a deployment starts.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from metalk8s_expand.deployments.interface.host_profile import (
     HostProfile,
     HostRequirements,
     NetworkPlugin,
-    Planes,
+    PackageSet,
     RequiredPort,
 )
 from metalk8s_expand.platform.parsing.schema import as_mapping
+from metalk8s_expand.platform.salt.saltenv import format_saltenv
 
 # Relative to the root of the saltenv.
 DEFAULTS_FILE = "metalk8s/defaults.yaml"
-
-# It creates one interface per Pod, and uses IP-in-IP tunnels.
-CALICO = NetworkPlugin(tunnel_header_bytes=20, accepts_forwarding=True, uses_bgp=True)
+VERSIONS_FILE = "metalk8s/versions.json"
+FIRST_ROCKY = 8
 
 PROFILE = HostProfile(
     systems={},
@@ -57,13 +57,9 @@ PROFILE = HostProfile(
     # It relies on the kubelet package for them.
     creates_kubelet_directories=False,
     removes_old_interfaces=False,
-    network_plugin=CALICO,
-    planes=Planes(
-        file="/etc/metalk8s/bootstrap.yaml",
-        control_plane_key="networks:controlPlane",
-        mtu_key="networks:workloadPlane:mtu",
-        workload_address_grain=("metalk8s", "workload_plane_ip"),
-    ),
+    # Calico, with IP-in-IP tunnels.
+    network_plugin=NetworkPlugin(tunnel_header_bytes=20, accepts_forwarding=True, uses_bgp=True),
+    workload_address_grain=("metalk8s", "workload_plane_ip"),
     dns_upstream_hint=None,
     sets_resolv_conf=False,
     uses_salt_ssh=True,
@@ -153,3 +149,29 @@ def _to_valid_pattern(text: str) -> str:
     except re.error:
         return re.escape(text)
     return text
+
+
+def parse_systems(versions: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
+    """Return the major releases of each system in ``versions.json``, by its ID in os-release."""
+    listed = {
+        str(name): [release for release in map(str, as_mapping(by_release)) if release.isdecimal()]
+        for name, by_release in as_mapping(versions.get("packages")).items()
+    }
+    listed["rhel"] = listed.pop("redhat", [])
+    # Before 134, Rocky Linux has no entry, and passes for CentOS. CentOS Stream is not supported.
+    listed.setdefault("rocky", [each for each in listed["rhel"] if int(each) >= FIRST_ROCKY])
+    listed["centos"] = [each for each in listed.get("centos", ()) if int(each) < FIRST_ROCKY]
+    return {name: tuple(releases) for name, releases in listed.items() if releases}
+
+
+def parse_package_sets(versions: Mapping[str, Any], version: str) -> dict[str, PackageSet]:
+    """RHEL's lists hold for all systems of its family, and so do its repositories."""
+    package_sets = {}
+    for release, packages in as_mapping(as_mapping(versions.get("packages")).get("redhat")).items():
+        exact = {}
+        for name, package in as_mapping(packages).items():
+            wanted = str(as_mapping(package).get("version") or "")
+            exact[str(name)] = wanted if wanted[:1].isdigit() else ""
+        path = f"{format_saltenv(version)}/redhat/{release}"
+        package_sets[str(release)] = PackageSet(path, exact)
+    return package_sets

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import json
-import logging
 from collections.abc import Sequence
 
 from metalk8s_expand.cluster.config.settings import Settings
-from metalk8s_expand.cluster.etcd import learner as etcd_learner
-from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.etcd import quorum
-from metalk8s_expand.cluster.etcd.learner import GUARD_HINT
-from metalk8s_expand.cluster.etcd.members import find_by_peer_url
+from metalk8s_expand.cluster.etcd.learner import GUARD_HINT, LOG_LOCATION
+from metalk8s_expand.cluster.etcd.members import find_by_peer_url, format_peer_url
 from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.metalk8s import releases
@@ -21,8 +18,6 @@ from metalk8s_expand.platform.parsing.schema import Schema
 from metalk8s_expand.platform.remote import clear_etcd, reset_host
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.context import RunContext
-
-log = logging.getLogger(__name__)
 
 # The time limit for all waits of ``reset_host``. A background upgrade of Salt may take half of it.
 MAX_WAIT_S = 240
@@ -68,7 +63,7 @@ def clear_stale_etcd(
     if leftovers is not None and not any(path.startswith(ETCD_PATHS) for path in leftovers):
         return
     etcd = run.cluster.connect_etcd()
-    peer_url = etcd_members.format_peer_url(node.address)
+    peer_url = format_peer_url(node.address)
     members = etcd.members() if etcd else []
     if find_by_peer_url(members, peer_url) is not None:
         return
@@ -78,7 +73,6 @@ def clear_stale_etcd(
         )
     [target] = roster.build_ssh_targets([node], roster.build_settings(run.cluster.opts, settings))
     run.lock.check()
-    log.debug("node %s: clearing the etcd Pod and data of an earlier deployment", node.name)
     with run.keep_alive():
         result = run.cluster.ssh().run_script(target, clear_etcd, peer_url, ETCD_TIMEOUT_S)
     response = result.require(ETCD_SCHEMA, invalid_code="script-failed")
@@ -101,7 +95,7 @@ def clear_stale_etcd(
             code="stale-etcd-not-cleared",
             problems=[to_notice(f"already done on the host: {changes}")] if changes else (),
             hint=hint,
-            log=etcd_learner.LOG_LOCATION,
+            log=LOG_LOCATION,
         )
     if changes:
         run.progress(node.name, "etcd", f"cleared the stale Pod: {sanitize(changes)}")

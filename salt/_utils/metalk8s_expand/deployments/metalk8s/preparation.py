@@ -1,47 +1,43 @@
-"""Check and prepare a host with MetalK8s's own states, before it has a Node."""
+"""Prepare a host with the states of ``deploy_node`` that need no Node.
+
+Their arguments differ between releases, so they run as the release renders them.
+"""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+import re
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from metalk8s_expand.cluster.config.settings import Settings
-from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.hosts import roster
+from metalk8s_expand.cluster import coredns
+from metalk8s_expand.cluster.health.pod_network import MONITOR_APP
 from metalk8s_expand.cluster.hosts.minion_key import RESPONSE_TIMEOUT_S
-from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.nodes import health, roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.traits import PreparationStates
-from metalk8s_expand.deployments.metalk8s import leftovers, releases
-from metalk8s_expand.deployments.metalk8s.adjustments import host_states
-from metalk8s_expand.deployments.metalk8s.adjustments.host_states import (
-    CHECK_FUNCTION,
+from metalk8s_expand.deployments.metalk8s import host_check, releases
+from metalk8s_expand.deployments.metalk8s.adjustments import known_states
+from metalk8s_expand.deployments.metalk8s.adjustments.known_states import (
+    CHECK_HOST,
     JOB_TIMEOUT_S,
-    chain_states,
-    omit_host_check,
-)
-from metalk8s_expand.deployments.metalk8s.adjustments.inspection import SAMPLE_NAME
-from metalk8s_expand.deployments.metalk8s.adjustments.state_calls import (
+    ON_MINION,
+    OVER_SSH,
+    SYNC,
+    State,
     States,
-    list_calls,
-    list_declarations,
 )
-from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.messages import Notice
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE, get_name
 from metalk8s_expand.platform.salt import generated_sls
-from metalk8s_expand.platform.salt.minions import BATCH_SIZE, PING, find_unresponsive_minions
-from metalk8s_expand.platform.salt.orchestration_result import (
-    find_minion_failures,
-    summarize_return,
-)
-from metalk8s_expand.platform.salt.salt_ssh import ROSTER
+from metalk8s_expand.platform.salt.file_server import FileServer
+from metalk8s_expand.platform.salt.minions import PING
 from metalk8s_expand.platform.salt.saltenv import PREPARATION, format_saltenv
 from metalk8s_expand.runs.context import RunContext
 
 INSTALL_STATE_ID = "Install the packages"
-CHECK_TIMEOUT_S = 120.0
+# A highstate syncs by itself. But the minion only reports to the mine once its pillar has the Node.
+_PILLAR_REFRESH = {"name": "saltutil.refresh_pillar", "kwarg": {"wait": True, "timeout": 180}}
 
 # Only the release's macro knows the references of the images. One job pulls them all, because each
 # state job makes the master compile a pillar.
@@ -68,127 +64,128 @@ Pull the images:
 """
 
 
+def select_states(
+    files: FileServer, version: str, minion_down: States, minion_up: States
+) -> PreparationStates | None:
+    """Split the deployment, as rendered for both cases. Return None if it is not recognized."""
+    needed = (releases.KUBELET_PACKAGES, releases.SYSTEM_SETTINGS, releases.IMAGE_MACRO)
+    # MetalK8s accepts any key with the node's name. A preparation verifies the key instead.
+    replaced = {*OVER_SSH, known_states.ACCEPT_KEY, *ON_MINION}
+    unknown = {*known_states.find_unknown(minion_down), *known_states.find_unknown(minion_up)}
+    # Once the minion responds, the deployment never runs these.
+    only_for_new = minion_down.keys() - minion_up.keys()
+    is_recognized = (
+        # Salt would run the saltenv's own SLS instead of the generated one.
+        not files.has_sls(PREPARATION, format_saltenv(version))
+        and all(sls.exists(files.has_sls, version) for sls in needed)
+        and replaced.isdisjoint(unknown)
+        and {CHECK_HOST, known_states.INSTALL_MINION} <= only_for_new <= replaced
+        and {SYNC, known_states.CONFIGURE_MINION, known_states.WAIT_FOR_MINION} <= set(minion_down)
+    )
+    if not is_recognized:
+        return None
+    on_minion = {key: state for key, state in minion_down.items() if key in ON_MINION}
+    # The grains are set again, because the host's addresses may change while it waits.
+    not_repeated = {SYNC, known_states.SET_GRAINS, *only_for_new}
+    return PreparationStates(
+        over_ssh={key: state for key, state in minion_down.items() if key in OVER_SSH},
+        on_minion=on_minion,
+        repeated=tuple(key for key in on_minion if key not in not_repeated),
+        overrides={SYNC: _PILLAR_REFRESH},
+    )
+
+
 def set_up(run: RunContext, node: NodeSpec, states: PreparationStates) -> Mapping[str, object]:
     """Store the SLS of the preparation, and return the pillar with this host's states."""
-    cluster = run.cluster
+    cluster, name = run.cluster, node.name
     generated_sls.store(cluster.opts, PREPARATION, _SOURCE)
     minions = cluster.minions()
-    has_minion = cluster.keys().is_verified(node.name)
+    has_minion = cluster.keys().is_verified(name)
     with run.keep_alive():
-        responds = has_minion and minions.run_job([node.name], PING, []).get(node.name) is True
+        responds = has_minion and minions.run_job([name], PING, []).get(name) is True
+    wanted = [releases.KUBELET_PACKAGES, releases.SYSTEM_SETTINGS, releases.M2CRYPTO]
+    if node.is_master:
+        wanted.append(releases.KUBECTL)
+    sls = [each.name for each in wanted if each.exists(cluster.files.has_sls, node.version)]
 
-    # As in MetalK8s's upgrade, a minion that responds takes itself to the new version.
-    high = {} if responds else _insert_name(states.over_ssh, node)
+    sequence: dict[str, State] = {
+        # As in MetalK8s's upgrade, a minion that responds takes itself to the new version.
+        **({} if responds else _insert_name(states.over_ssh, name)),
+        "Accept the host's key": {
+            "metalk8s_expand_key.accepted": {"name": name, "timeout": RESPONSE_TIMEOUT_S}
+        },
+        **_insert_name(states.on_minion, name),
+        INSTALL_STATE_ID: {
+            "salt.state": {"sls": sls, "saltenv": format_saltenv(node.version), "tgt": name}
+        },
+    }
     if has_minion:
-        high = omit_host_check(high)
-    high["Accept the host's key"] = _declare(
-        "metalk8s_expand_key.accepted", name=node.name, timeout=RESPONSE_TIMEOUT_S
-    )
-    high.update(_insert_name(states.on_minion, node))
-    high[INSTALL_STATE_ID] = _declare(
-        "salt.state",
-        sls=_list_sls(cluster, node),
-        saltenv=format_saltenv(node.version),
-        tgt=node.name,
-    )
-    if has_minion:
-        # This comes last, because the packages of the previous version may count as conflicts.
-        high["Check the host"] = _declare(
-            "salt.function", name=CHECK_FUNCTION, kwarg=_build_check_arguments(node), tgt=node.name
-        )
-
-    macro = releases.IMAGE_MACRO.name
+        # The check comes last, because the packages of the previous version may count as conflicts.
+        sequence.pop(CHECK_HOST, None)
+        check = {"name": known_states.CHECK_FUNCTION, "kwarg": host_check.build_arguments(node)}
+        sequence["Check the host"] = {"salt.function": {**check, "tgt": name}}
     return {
-        "states": chain_states(high),
+        "states": list(_chain(sequence)),
         "images": list(states.images),
-        "image_macro": f"{macro.replace('.', '/')}.sls",
+        "image_macro": f"{releases.IMAGE_MACRO.name.replace('.', '/')}.sls",
         "job_timeout": JOB_TIMEOUT_S,
     }
 
 
-def check_hosts(cluster: ClusterContext, nodes: Sequence[NodeSpec]) -> dict[str, str]:
-    """Run MetalK8s's checks of a new host on these minions. Return the failures by name.
-
-    A minion that is down is left out, because the run that brings it back checks it.
-    """
-    groups: dict[object, list[NodeSpec]] = {}
-    for node in nodes:
-        groups.setdefault((node.version, node.roles), []).append(node)
-    minions = cluster.minions()
-    returns = {}
-    for group in groups.values():
-        keywords = {**_build_check_arguments(group[0]), "raises": False, "__kwarg__": True}
-        for start in range(0, len(group), BATCH_SIZE):
-            names = [node.name for node in group[start : start + BATCH_SIZE]]
-            returns.update(minions.run_job(names, CHECK_FUNCTION, [keywords], CHECK_TIMEOUT_S))
-    silent = [node.name for node in nodes if node.name not in returns]
-    for name in set(silent).difference(find_unresponsive_minions(minions, silent)):
-        returns[name] = f"its minion responds, but {CHECK_FUNCTION} did not return"
-    return {name: summarize_return(value) for name, value in returns.items() if value is not True}
+def _insert_name(states: States, name: str) -> States:
+    return dict(json.loads(json.dumps(states).replace(known_states.SAMPLE_NAME, name)))
 
 
-def _build_check_arguments(node: NodeSpec) -> dict[str, object]:
-    # By default, MetalK8s reads both from the Node, which does not exist yet.
-    return {"saltenv": format_saltenv(node.version), "roles": list(node.roles)}
-
-
-def _list_sls(cluster: ClusterContext, node: NodeSpec) -> list[str]:
-    has_sls = cluster.files.has_sls
-    wanted = [releases.KUBELET_PACKAGES, releases.SYSTEM_SETTINGS, releases.M2CRYPTO]
-    if roles.MASTER in node.roles:
-        wanted.append(releases.KUBECTL)
-    return [sls.name for sls in wanted if sls.exists(has_sls, node.version)]
-
-
-def _insert_name(states: Mapping[str, Any], node: NodeSpec) -> dict[str, Any]:
-    return dict(json.loads(json.dumps(states).replace(SAMPLE_NAME, node.name)))
-
-
-def _declare(function: str, **arguments: object) -> dict[str, list[object]]:
-    module, _, name = function.partition(".")
-    return {module: [name, *({key: value} for key, value in arguments.items())]}
-
-
-def check_new_host(
-    run: RunContext, settings: Settings, node: NodeSpec, states: PreparationStates
-) -> list[Notice]:
-    """Run the states up to MetalK8s's check over salt-ssh. Stop at the first that fails."""
-    run.progress(node.name, "plan", "running MetalK8s's own check of the new host")
-    opts = run.cluster.opts
-    # The name may still be that of the old node, whose pillar has secrets.
-    target = node.address
-    leftovers.clear_salt(run, settings, node)
-    roster.store_entry(opts, settings, node, target)
-    try:
-        for command in _list_commands(states.over_ssh, node):
-            with run.keep_alive(interruptible=True):
-                result = run.cluster.salt_ssh().run(ROSTER, target, command)
-            problems = list(find_minion_failures({target: result}))
-            # A sync returns the names of modules, which look like a list of errors.
-            if problems and command[0] != host_states.SYNC_GRAINS_FUNCTION:
-                with suppress(UnreachableError):
-                    leftovers.clear_salt(run, settings, node)
-                return problems
-    finally:
-        roster.delete_entry(opts, target)
-    # The cached grains have the address as their ID, which the new minion would inherit.
-    leftovers.clear_salt(run, settings, node)
-    return []
-
-
-def _list_commands(states: States, node: NodeSpec) -> Iterator[list[str]]:
+def _chain(states: States) -> Iterator[list[object]]:
+    """Yield each ID with its state as in an SLS, requiring only the state before it."""
+    previous: list[dict[str, str]] = []
     for state_id, state in states.items():
-        is_raw = any(each.get(host_states.RAW_SHELL) for _, each in list_declarations(state))
-        for call in list_calls(state_id, state):
-            if is_raw:
-                yield ["--raw-shell", call.function]
-            elif sls := call.list_applied_sls():
-                yield ["state.sls", ",".join(sls), f"saltenv={format_saltenv(node.version)}"]
-            else:
-                keywords = [
-                    f"{name}={value if isinstance(value, str) else json.dumps(value)}"
-                    for name, value in call.keywords.items()
-                ]
-                yield [call.function, *keywords]
-            if call.function == host_states.CHECK_FUNCTION:
-                return
+        declarations = {}
+        for function, rendered in state.items():
+            arguments = {key: rendered[key] for key in rendered if key not in known_states.ORDERING}
+            if state_id == SYNC:
+                # A new minion restarts in the background, and can lose its first job.
+                arguments.setdefault("retry", {"attempts": 3, "interval": 5})
+            if known_states.has_short_timeout(function, arguments):
+                arguments["timeout"] = JOB_TIMEOUT_S
+            if previous:
+                arguments["require"] = previous
+            declarations[function] = [{key: value} for key, value in arguments.items()]
+            previous = [{function.partition(".")[0]: state_id}]
+        yield [state_id, declarations]
+
+
+class ClusterImages:
+    """The images of kube-system's DaemonSets, the network monitor, CoreDNS and the static Pods.
+
+    Only their names are used, such as ``etcd``. The node's saltenv supplies the registry and the
+    tag, and images that it does not have are left to the kubelet.
+    """
+
+    def __init__(self, kube: Kube) -> None:
+        # The container runtime needs "pause", so no Pod lists it.
+        self._common = {"pause", MONITOR_APP} | _list_images(kube.daemon_sets(SYSTEM_NAMESPACE))
+        self._dns = _list_images([kube.get(coredns.DEPLOYMENT) or {}])
+        # The bootstrap node has every role, and so every static Pod.
+        self._by_static_pod = {
+            get_name(pod).removesuffix(f"-{node}"): _list_images([pod])
+            for node in map(get_name, kube.nodes(roles.format_label_key(roles.BOOTSTRAP)))
+            for pod in kube.list_cached_pods(node)
+        }
+
+    def select(self, node_roles: tuple[str, ...]) -> tuple[str, ...]:
+        pods = [pod for role in node_roles for pod in health.STATIC_PODS.get(role, ())]
+        static = [self._by_static_pod.get(pod, ()) for pod in (releases.PROXY_POD, *pods)]
+        dns = self._dns if roles.INFRA in node_roles else ()
+        return tuple(sorted(self._common.union(dns, *static)))
+
+
+def _list_images(workloads: Iterable[Mapping[str, Any]]) -> set[str]:
+    """Return the names of the images of Pods, or of controllers' Pod templates."""
+    references = []
+    for workload in workloads:
+        spec = workload.get("spec") or {}
+        spec = (spec.get("template") or {}).get("spec") or spec
+        containers = [*(spec.get("initContainers") or ()), *(spec.get("containers") or ())]
+        references += [each["image"] for each in containers if each.get("image")]
+    return {re.split("[:@]", reference.rpartition("/")[2])[0] for reference in references}

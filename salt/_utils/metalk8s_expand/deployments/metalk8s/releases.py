@@ -13,6 +13,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.platform.messages import Command
 from metalk8s_expand.platform.salt.saltenv import SlsLookup, format_saltenv
 
 
@@ -24,9 +25,12 @@ class Sls(NamedTuple):
     def exists(self, has_sls: SlsLookup, version: str) -> bool:
         return has_sls(self.name, format_saltenv(version))
 
+    def build_command(self, version: str) -> Command:
+        return Command(f"salt-run state.orchestrate {self.name} saltenv={format_saltenv(version)}")
 
-# A running SLS with one of these prefixes, such as an upgrade, conflicts with a run.
-ORCHESTRATION_PREFIXES = ("metalk8s.orchestrate.",)
+
+# A running SLS with this prefix, such as an upgrade, conflicts with a run.
+ORCHESTRATION_PREFIX = "metalk8s.orchestrate."
 # A saltenv supports one of these roles only if it has the role's SLS.
 OPTIONAL_ROLES = {roles.REGISTRY: Sls("metalk8s.roles.registry")}
 API_PROXY = Sls("metalk8s.kubernetes.apiserver-proxy")
@@ -52,8 +56,9 @@ KUBECTL = Sls("metalk8s.kubectl.installed")
 # This has the Jinja macro that names an image.
 IMAGE_MACRO = Sls("metalk8s.repo.macro")
 
-UPGRADE_SCRIPT = "/srv/scality/metalk8s-{version}/upgrade.sh"
-DOWNGRADE_SCRIPT = "/srv/scality/metalk8s-{newest}/downgrade.sh --destination-version {version}"
+# Where the bootstrap node mounts the ISO of a version, with its scripts and examples.
+ISO = "/srv/scality/metalk8s-{}"
+PROXY_POD = "apiserver-proxy"
 
 # Every patch release of these is supported. This only informs the operator.
 SUPPORTED_SERIES = ("128.0", "129.0", "130.0", "131.0", "132.0", "133.0", "134.0")

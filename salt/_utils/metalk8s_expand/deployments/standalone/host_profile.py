@@ -4,18 +4,8 @@ from __future__ import annotations
 
 from metalk8s_expand.deployments.interface.host_profile import DiskUsage, HostProfile, NetworkPlugin
 
-# It attaches all Pods to one bridge, and routes directly to each node (host-gw).
-FLANNEL = NetworkPlugin(tunnel_header_bytes=None, accepts_forwarding=False)
-
 PROFILE = HostProfile(
-    systems={
-        "debian": 12,
-        "ubuntu": 22,
-        "rhel": 8,
-        "rocky": 8,
-        "almalinux": 8,
-        "centos": 8,
-    },
+    systems={"debian": 12, "ubuntu": 22, "rhel": 8, "rocky": 8, "almalinux": 8, "centos": 8},
     architecture=None,
     footprint={
         "/etc": DiskUsage(10, 200),
@@ -42,8 +32,9 @@ PROFILE = HostProfile(
     has_selinux_policy=False,
     creates_kubelet_directories=True,
     removes_old_interfaces=True,
-    network_plugin=FLANNEL,
-    planes=None,
+    # Flannel attaches all Pods to one bridge, and routes directly to each node (host-gw).
+    network_plugin=NetworkPlugin(tunnel_header_bytes=None, accepts_forwarding=False),
+    workload_address_grain=None,
     dns_upstream_hint=(
         "set metalk8s:cluster:dns_upstream in the pillar, and apply metalk8s.roles.bootstrap on the"
         " bootstrap node"

@@ -378,9 +378,7 @@ def _run_on_same_boot(
         traits = expansion.plans[node.name].traits
         problems, hint = explain_failure(result, node.name, job, traits.failure_rules)
         if not has_retried_for_learner and _find_failed_registration(expansion, node, result):
-            hint = join_hints(
-                [SLOW_LEARNER_HINT, traits.slow_learner_hint, Hint("otherwise, ", hint)]
-            )
+            hint = join_hints([SLOW_LEARNER_HINT, Hint("otherwise, ", hint)])
         key_error = _find_rejected_key(expansion, node)
         if key_error:
             problems = [to_notice(key_error.message), *problems]

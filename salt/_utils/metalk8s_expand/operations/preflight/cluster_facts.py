@@ -187,7 +187,7 @@ def _describe_node(node: NodeObject, minions: Minions, settings: Settings) -> Ex
     grains = dict(minions.grains([name])).get(name)
     info = _get_mapping(node, "status", "nodeInfo")
     calico_addresses = tuple(node_addresses.list_calico_addresses(node))
-    paths = [profile.planes.workload_address_grain for profile in ALL_PROFILES if profile.planes]
+    paths = filter(None, (profile.workload_address_grain for profile in ALL_PROFILES))
     recorded = [_get_mapping(grains, grain).get(key) for grain, key in paths]
     return ExistingNode(
         name=name,

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from typing import Any
 
 from metalk8s_expand.cluster.certificates.expiry import ExpirySummary, describe_unknown
 from metalk8s_expand.cluster.etcd.snapshot_policy import format_size
-from metalk8s_expand.deployments.interface.traits import SaltenvData
 from metalk8s_expand.operations.status.results import (
     ApiServers,
     Dns,
@@ -68,7 +68,7 @@ def render_status(status: Status, verbose: bool) -> list[Block]:
 
 
 def render_configuration(
-    saltenvs: Mapping[str, SaltenvData], values: Mapping[str, object]
+    saltenvs: Mapping[str, Mapping[str, Any]], values: Mapping[str, object]
 ) -> list[Block]:
     lines = []
     for name, saltenv in saltenvs.items():

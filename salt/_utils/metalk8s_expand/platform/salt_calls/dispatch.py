@@ -15,9 +15,6 @@ CallTransport = Callable[[str, Tuple[Any, ...], Dict[str, Any]], Any]
 # The undecorated functions and classes, by dotted name.
 TARGETS: Dict[str, Callable[..., Any]] = {}
 
-# The name of the request that the transport itself handles for ``fork_salt_process``.
-FORK = "fork"
-
 _transport: Optional[CallTransport] = None
 
 
@@ -30,15 +27,6 @@ def use_transport(transport: CallTransport) -> None:
 def is_outside_salt() -> bool:
     """Return whether this is the child process, in which Salt cannot be imported."""
     return _transport is not None
-
-
-def fork_salt_process() -> None:
-    """Send this process's further calls to a fork of Salt's process, which exits when it does.
-
-    Salt's process handles one call at a time. This does nothing if the library runs inside Salt.
-    """
-    if _transport is not None:
-        _transport(FORK, (), {})
 
 
 def runs_in_salt(target: Function) -> Function:

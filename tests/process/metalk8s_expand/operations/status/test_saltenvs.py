@@ -2,28 +2,18 @@
 
 from __future__ import annotations
 
-import multiprocessing
-import os
 import shutil
-import signal
 
 import mock
-import psutil
 import pytest
 
 from metalk8s_expand.cluster import coredns
-from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.deployments.cluster_wide import saltenv_inspector
-from metalk8s_expand.deployments.metalk8s.adjustments.inspection import Inspection
+from metalk8s_expand.deployments.metalk8s.adjustments import inspection
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
 from tests.simulation.cluster import VERSION, Cluster
-from tests.timing import GENEROUS_S
 
 SALTENV = f"metalk8s-{VERSION}"
-ADJUSTED = Inspection(
-    skipped=("kill",), deferred=("restart",), skipped_uncordon=("uncordon",), accepts_learner=True
-)
 
 
 def all_are(state):
@@ -31,12 +21,8 @@ def all_are(state):
 
 
 @pytest.fixture
-def metalk8s(tmp_path, patches, simulation):
-    """Return a cluster with no declared node."""
-    patches.enter_context(mock.patch.object(saltenv_inspector, "TIMEOUT_S", GENEROUS_S))
-    cluster = Cluster(tmp_path)
-    patches.enter_context(mock.patch.object(ClusterContext, "from_opts", lambda _: cluster.context))
-    return cluster
+def metalk8s(tmp_path, simulation):
+    return Cluster(tmp_path)
 
 
 def add_saltenv(metalk8s, name):
@@ -46,8 +32,8 @@ def add_saltenv(metalk8s, name):
     return tree / "metalk8s/orchestrate"
 
 
-def read_saltenvs(metalk8s, **arguments):
-    result = metalk8s.call("status", certificates=False, **arguments)
+def read_saltenvs(metalk8s, verbose=True):
+    result = metalk8s.call("status", certificates=False, verbose=verbose)
     assert "retcode" not in result
     return result["saltenvs"]
 
@@ -101,18 +87,23 @@ def test_setting_turns_all_adjustments_off(metalk8s):
     assert "adjust_deployment" in found["reason"]
 
 
-@mock.patch.object(
-    saltenv_inspector, "inspect_deployment", lambda *_: Inspection(accepts_learner=True)
-)
 def test_absent_disruption_needs_no_adjustment(metalk8s):
+    metalk8s.master.write_sls("metalk8s.orchestrate.deploy_node", "Deploy: test.nop")
+
     found = read_saltenvs(metalk8s)[SALTENV]
 
-    assert found["adjustments"] == {**all_are("not needed"), "etcd_learner": "applies"}
-    assert found["reason"] is None
+    assert found["adjustments"] == {**all_are("not needed"), "etcd_learner": "unavailable"}
 
 
-@mock.patch.object(saltenv_inspector, "inspect_deployment", lambda *_: ADJUSTED)
-def test_only_metalk8s_saltenvs_are_listed_and_other_series_are_unknown(metalk8s):
+def test_fault_of_the_master_leaves_the_adjustments_unknown(metalk8s):
+    with mock.patch.object(inspection, "open_renderer", side_effect=UnreachableError("no pillar")):
+        found = read_saltenvs(metalk8s)[SALTENV]
+
+    assert (found["adjustments"], found["reason"]) == (all_are("unknown"), "no pillar")
+
+
+@mock.patch.object(inspection, "open_renderer", mock.Mock(side_effect=AssertionError))
+def test_metalk8s_saltenvs_are_listed_but_not_rendered_without_verbose(metalk8s):
     expected = dict.fromkeys(("128.0.1", "133.0.18", "134.0.7", "134.0.99"), True)
     expected |= dict.fromkeys(("127.0.1", "134.1.0", "134.0.0-dev", "next"), False)
     for version in expected:
@@ -120,49 +111,20 @@ def test_only_metalk8s_saltenvs_are_listed_and_other_series_are_unknown(metalk8s
     add_saltenv(metalk8s, "solution-1.0")
     (add_saltenv(metalk8s, "metalk8s-standalone") / "renew_certificates.sls").touch()
 
-    found = read_saltenvs(metalk8s).values()
+    found = read_saltenvs(metalk8s, verbose=False).values()
 
     assert {each["version"]: each["known"] for each in found} == {**expected, VERSION: True}
-    assert all(each["adjustments"] == all_are("applies") for each in found)
+    assert all(each["adjustments"] == all_are("unknown") for each in found)
 
 
-@mock.patch.object(saltenv_inspector, "inspect_deployment", lambda *_: signal.pause())
-def test_rendering_that_hangs_is_abandoned(metalk8s):
-    children = set(psutil.Process().children())
-
-    with mock.patch.object(saltenv_inspector, "TIMEOUT_S", 0.1):
-        assert read_saltenvs(metalk8s)[SALTENV]["adjustments"] == all_are("unknown")
-
-    assert set(psutil.Process().children()) <= children
-
-
-def test_text_has_a_line_for_each_saltenv_even_if_a_process_dies(metalk8s):
-    def inspect(cluster, settings, node):
-        return ADJUSTED if node.version == VERSION else os._exit(1)
-
-    add_saltenv(metalk8s, "metalk8s-99.0.0")
+def test_text_has_a_line_for_each_saltenv(metalk8s):
+    (add_saltenv(metalk8s, "metalk8s-99.0.0") / "deploy_node.sls").write_text("etcd {% endif %}")
     metalk8s.opts["__cli"] = "salt-run"
 
-    with mock.patch.object(saltenv_inspector, "inspect_deployment", inspect):
-        text = metalk8s.call("status", certificates=False, verbose=True)["text"]
+    text = metalk8s.call("status", certificates=False, verbose=True)["text"]
 
     _, working, failed = text.partition("\nKubeconfig")[0].split("\nSaltenv metalk8s-")
-    assert "unknown" not in working
-    assert "learner" in working
-    assert "killed" in failed
-
-
-def test_following_a_run_inspects_once(metalk8s):
-    calls = multiprocessing.Value("i", 0)
-
-    def inspect(*arguments):
-        calls.value += 1
-        return ADJUSTED
-
-    with mock.patch.object(saltenv_inspector, "inspect_deployment", inspect):
-        read_saltenvs(metalk8s, follow=True)
-
-    assert calls.value == 1
+    assert ("applies" in working, "endif" in failed) == (True, True)
 
 
 def test_unreadable_file_server_does_not_hide_the_cluster(metalk8s):

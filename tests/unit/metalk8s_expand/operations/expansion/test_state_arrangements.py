@@ -112,6 +112,13 @@ def test_unknown_registration_adds_a_voter_and_keeps_other_adjustments(metalk8s,
     assert plan_with(metalk8s, (REGISTRATION, "    - peer_urls:", new)) == (VOTER, 1)
 
 
+def test_unknown_registration_is_searched_for_other_disruptions(metalk8s):
+    script = "    - order: 1\nAdded:\n  cmd.run:\n    - name: kubectl uncordon boot\n    - env:"
+    edit = (REGISTRATION, "    - peer_urls:", script)
+
+    assert plan_with(metalk8s, edit) == (VOTER | NO_UNCORDON, 2)
+
+
 def test_health_check_outside_the_registration_rules_out_a_learner(metalk8s):
     check = "Check etcd cluster health:\n  module.run: [metalk8s_etcd.check_etcd_health: []]\n"
 

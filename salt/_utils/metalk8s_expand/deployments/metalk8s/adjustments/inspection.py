@@ -6,9 +6,8 @@ adjustment may cause that disruption, and the plan warns about it.
 
 from __future__ import annotations
 
-import logging
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from metalk8s_expand.cluster import coredns
@@ -19,70 +18,68 @@ from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url, forma
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.deployment import AdjustmentPlan
-from metalk8s_expand.deployments.interface.traits import Adjustments, EtcdJoin, PreparationStates
-from metalk8s_expand.deployments.metalk8s import releases
-from metalk8s_expand.deployments.metalk8s.adjustments import host_states, known_states
-from metalk8s_expand.deployments.metalk8s.adjustments.images import ClusterImages
-from metalk8s_expand.deployments.metalk8s.adjustments.known_states import REGISTER, find_unknown
-from metalk8s_expand.deployments.metalk8s.adjustments.state_calls import States, list_declarations
+from metalk8s_expand.deployments.interface.traits import Adjustments, EtcdJoin
+from metalk8s_expand.deployments.metalk8s import preparation
+from metalk8s_expand.deployments.metalk8s.adjustments import known_states
+from metalk8s_expand.deployments.metalk8s.adjustments.known_states import (
+    REGISTER,
+    SAMPLE_NAME,
+    State,
+    States,
+    find_unknown,
+)
 from metalk8s_expand.platform.console.formatting import format_first_names
+from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
 from metalk8s_expand.platform.messages import Command, Hint, Notice, to_notice
-from metalk8s_expand.platform.salt import saltenv
 from metalk8s_expand.platform.salt.file_server import FileServer
+from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, format_saltenv
 from metalk8s_expand.platform.salt.sls_renderer import SlsRenderer, open_renderer
 from metalk8s_expand.platform.sanitize import sanitize
 
-log = logging.getLogger(__name__)
 
-# The reasons why a disruption cannot be avoided.
-SETTING_IS_OFF = f"{PILLAR}:adjust_deployment is false"
-MAY_NOT_RESTART_DNS = f"the role of {PILLAR}:kubeconfig may not patch the Deployment coredns"
-UNRECOGNIZED_STATES = "its states do not match any MetalK8s version that this release knows"
+class Adjustment(StrEnum):
+    """A change that makes MetalK8s's deployment of a node less disruptive."""
 
-SAMPLE_NAME = known_states.SAMPLE_NAME
+    CONTROLLER_MANAGER = "controller_manager"
+    COREDNS = "coredns"
+    ETCD_LEARNER = "etcd_learner"
+    UNCORDON = "uncordon"
 
-# How an unknown state mentions the subject of each adjustment.
-_CONTROLLER_MANAGER = r"controller.?manager|kube-controller\b"
-_DNS = r"coredns|kube-dns"
-_UNCORDON = r"uncordon|unschedulable"
-_ETCD = r"metalk8s_etcd\.|etcdctl"
+
+# The state that each adjustment concerns, and how an unknown state would mention its subject.
+_SUBJECTS = {
+    Adjustment.CONTROLLER_MANAGER: (known_states.KILL, r"controller.?manager|kube-controller\b"),
+    Adjustment.COREDNS: (known_states.RESTART_DNS, r"coredns|kube-dns"),
+    Adjustment.ETCD_LEARNER: (REGISTER, r"metalk8s_etcd\.|etcdctl"),
+    Adjustment.UNCORDON: (known_states.UNCORDON, r"uncordon|unschedulable"),
+}
+_DISRUPTIONS = {
+    Adjustment.ETCD_LEARNER: (
+        "adds the etcd member as a voter: until it runs, etcd tolerates one failure less, and a"
+        " cluster of one member is down"
+    ),
+    Adjustment.CONTROLLER_MANAGER: "may end by killing every kube-controller-manager",
+    Adjustment.COREDNS: "may restart CoreDNS for each node",
+    Adjustment.UNCORDON: "may uncordon each node before it is verified",
+}
 # An orchestration whose source has not been read may do anything.
-_ORCHESTRATION = r"state\.orch"
+_ORCHESTRATE = r"state\.orch"
 # These arguments mention a subject without acting on it. A pillar also has secrets.
 _UNRELATED_ARGUMENTS = ("pillar", "require", "watch", "prereq", "onchanges", "onfail", "listen")
 # So do comments, and the cluster's domain in the script of the network monitor.
 _UNRELATED_SOURCE = re.compile(r"^ *#.*|import coredns\b|coredns\.cluster_domain", re.MULTILINE)
+_NO_REGISTRATION = "it does not add the etcd member as any known release of MetalK8s does"
 
 
 @dataclass(frozen=True)
 class Inspection:
-    """Which disruptions of MetalK8s's deployment can be avoided, according to its rendered SLS.
+    """What holds for all nodes that have the same version and roles."""
 
-    The result holds for all nodes that have the same version and roles.
-    """
-
-    # These are as in ``Adjustments``.
-    skipped: tuple[str, ...] = ()
-    deferred: tuple[str, ...] = ()
-    skipped_uncordon: tuple[str, ...] = ()
-    registration: tuple[str, ...] = ()
-    over_ssh: tuple[str, ...] = ()
-    mine_updates: tuple[str, ...] = ()
-    preparation: PreparationStates | None = None
-    # The IDs of the states that would give up on a slow job too early. In these and in
-    # ``registration``, ``SAMPLE_NAME`` stands for the node's name.
-    short_timeouts: tuple[str, ...] = ()
-    # Whether the deployment works if the node's etcd member already exists as a learner.
-    accepts_learner: bool = False
-    # What the deployment may still do, despite the adjustments.
-    kills_controller_manager: bool = False
-    restarts_dns: bool = False
-    uncordons: bool = False
-    # Why the remaining disruptions cannot be avoided.
-    reason: str = UNRECOGNIZED_STATES
-    # Whether a fault on the master prevented rendering the SLS, so that a retry may succeed.
-    has_failed: bool = False
+    # For a node that is named ``SAMPLE_NAME``, whether or not it needs an etcd member.
+    adjustments: Adjustments
+    # The reason for each disruption that remains.
+    unavailable: Mapping[Adjustment, str]
 
 
 def plan_adjustments(
@@ -96,107 +93,103 @@ def plan_adjustments(
     Unless the operator has turned the adjustments off, a member joins as a voter only if its SLS
     has been rendered, and the quorum would survive its failure to start.
     """
-    inspections = _inspect_nodes(cluster, settings, nodes)
+    inspections = inspect_nodes(cluster, settings, nodes)
     voters = quorum.list_voters(members)
-
-    cluster_images = ClusterImages(cluster.kube)
-
-    adjustments = {}
-    blockers = {}
+    needs_learner = len(voters) == 1 and settings.adjust_deployment
+    images = preparation.ClusterImages(cluster.kube)
+    planned, blockers = {}, {}
     for node in nodes:
-        inspection = inspections[node.name]
-        etcd_join = _choose_etcd_join(node, inspection, voters)
-        is_unsafe = inspection.has_failed or (len(voters) == 1 and settings.adjust_deployment)
-        if etcd_join == EtcdJoin.VOTER and is_unsafe:
+        sample = inspections[node.name].adjustments
+        obstacle = inspections[node.name].unavailable.get(Adjustment.ETCD_LEARNER)
+        etcd_join = None
+        if node.is_etcd and not find_by_peer_url(voters, format_peer_url(node.address)):
+            etcd_join = EtcdJoin.LEARNER if obstacle is None else EtcdJoin.VOTER
+        if etcd_join == EtcdJoin.VOTER and (sample.inspection_error or needs_learner):
             message = (
-                f"cannot tell whether {node.name} can join etcd as a learner: {inspection.reason}."
-                " Correct that, or let MetalK8s add a voter, which can cost etcd its quorum if it"
-                f" does not start: set {PILLAR}:adjust_deployment to false"
+                f"cannot tell whether {node.name} can join etcd as a learner: {obstacle}. Correct"
+                " that, or let MetalK8s add a voter, which can cost etcd its quorum if it does not"
+                f" start: set {PILLAR}:adjust_deployment to false"
             )
             blockers[node.name] = Notice("inspection-failed", message, node.name)
-        else:
-            preparation = inspection.preparation
-            if preparation:
-                preparation = replace(preparation, images=cluster_images.select(node.roles))
-            short_timeouts = _insert_name(inspection.short_timeouts, node)
-            adjustments[node.name] = Adjustments(
-                skipped=inspection.skipped,
-                deferred=inspection.deferred,
-                skipped_uncordon=inspection.skipped_uncordon,
-                etcd_join=etcd_join,
-                registration=_insert_name(inspection.registration, node),
-                timeouts=dict.fromkeys(short_timeouts, host_states.JOB_TIMEOUT_S),
-                over_ssh=inspection.over_ssh,
-                mine_updates=inspection.mine_updates,
-                preparation=preparation,
-                inspection_error=inspection.reason if inspection.has_failed else "",
-            )
-
-    warnings = _build_warnings(inspections, adjustments, len(voters))
-    return AdjustmentPlan(adjustments, blockers, warnings)
+            continue
+        states = sample.preparation
+        planned[node.name] = replace(
+            sample,
+            etcd_join=etcd_join,
+            registration=_insert_name(sample.registration, node),
+            timeouts=dict.fromkeys(_insert_name(sample.timeouts, node), known_states.JOB_TIMEOUT_S),
+            preparation=replace(states, images=images.select(node.roles)) if states else None,
+        )
+    return AdjustmentPlan(planned, blockers, list(_warn(inspections, planned)))
 
 
-def _insert_name(state_ids: Sequence[str], node: NodeSpec) -> tuple[str, ...]:
+def _insert_name(state_ids: Iterable[str], node: NodeSpec) -> tuple[str, ...]:
     return tuple(state_id.replace(SAMPLE_NAME, node.name) for state_id in state_ids)
 
 
-def _choose_etcd_join(
-    node: NodeSpec, inspection: Inspection, voters: Sequence[Member]
-) -> EtcdJoin | None:
-    """Return how the node joins etcd, or None if it needs no new member."""
-    if not node.is_etcd or find_by_peer_url(voters, format_peer_url(node.address)):
-        return None
-    return EtcdJoin.LEARNER if inspection.accepts_learner else EtcdJoin.VOTER
+def _warn(
+    inspections: Mapping[str, Inspection], planned: Mapping[str, Adjustments]
+) -> Iterator[Notice]:
+    for adjustment, disruption in _DISRUPTIONS.items():
+        names = [name for name in planned if adjustment in inspections[name].unavailable]
+        if adjustment == Adjustment.ETCD_LEARNER:
+            names = [name for name in names if planned[name].etcd_join]
+        if names:
+            yield to_notice(
+                f"MetalK8s's deployment of {format_first_names(names)} {disruption}. This is not"
+                f" avoided because {inspections[names[0]].unavailable[adjustment]}"
+            )
+        held = [name for name in names if planned[name].skipped_uncordon]
+        if adjustment == Adjustment.COREDNS and held:
+            advice = Hint(
+                f"that restart cannot move CoreDNS to {format_first_names(held)}, because a node"
+                " is cordoned until it is verified; after the run, on the bootstrap node: ",
+                Command("kubectl --namespace kube-system rollout restart deployment coredns"),
+            )
+            yield Notice("coredns-restarts-early", advice)
 
 
-def _inspect_nodes(
+def inspect_nodes(
     cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
 ) -> dict[str, Inspection]:
-    """Return which disruptions of MetalK8s's deployment can be avoided, by node name.
-
-    The SLS is only inspected once for all nodes that have the same version and roles.
-    """
-    samples_by_version: dict[str, dict[tuple[str, ...], NodeSpec]] = {}
-    for node in nodes:
-        samples_by_version.setdefault(node.version, {})[node.roles] = node
-    inspections = {}
-    for version, samples in samples_by_version.items():
-        results = _inspect_saltenv(cluster, settings, list(samples.values()))
-        for node_roles, inspection in zip(samples, results, strict=True):
-            log.debug("deployment of %s for the roles %s: %r", version, node_roles, inspection)
-            inspections[version, node_roles] = inspection
-            if inspection.deferred and not coredns.may_restart(cluster.kube):
-                inspections[version, node_roles] = replace(
-                    inspection, deferred=(), restarts_dns=True, reason=MAY_NOT_RESTART_DNS
-                )
-    return {node.name: inspections[node.version, node.roles] for node in nodes}
+    """Render the SLS once for each version and set of roles. Return the results by node name."""
+    samples = {(node.version, node.roles): node for node in nodes}.values()
+    found = {}
+    for version in dict.fromkeys(node.version for node in samples):
+        group = [node for node in samples if node.version == version]
+        for node, each in zip(group, _inspect_saltenv(cluster, settings, group), strict=True):
+            found[version, node.roles] = _check_dns_permission(cluster, each)
+    return {node.name: found[node.version, node.roles] for node in nodes}
 
 
-def inspect_deployment(cluster: ClusterContext, settings: Settings, node: NodeSpec) -> Inspection:
-    """Render MetalK8s's deployment for this node, and return which disruptions can be avoided."""
-    return _inspect_nodes(cluster, settings, [node])[node.name]
+def _check_dns_permission(cluster: ClusterContext, inspection: Inspection) -> Inspection:
+    if not inspection.adjustments.deferred or coredns.may_restart(cluster.kube):
+        return inspection
+    reason = f"the role of {PILLAR}:kubeconfig may not patch the Deployment coredns"
+    unavailable = {**inspection.unavailable, Adjustment.COREDNS: reason}
+    return Inspection(replace(inspection.adjustments, deferred=()), unavailable)
 
 
 def _inspect_saltenv(
     cluster: ClusterContext, settings: Settings, samples: Sequence[NodeSpec]
 ) -> list[Inspection]:
     if not settings.adjust_deployment:
-        return [_leave_unadjusted(node, SETTING_IS_OFF) for node in samples]
-    environment = saltenv.format_saltenv(samples[0].version)
+        return [_give_up(node, f"{PILLAR}:adjust_deployment is false") for node in samples]
+    saltenv = format_saltenv(samples[0].version)
     try:
-        source = cluster.files.read_sls(saltenv.ORCHESTRATION, environment)
         # Rendering takes seconds, so skip an SLS that cannot have anything to adjust.
-        if not _mentions(source, "include|import|etcd", _CONTROLLER_MANAGER, _DNS, _UNCORDON):
-            return [Inspection() for _ in samples]
+        source = cluster.files.read_sls(ORCHESTRATION, saltenv)
+        if not _mentions(source, "include|import|etcd", *(each for _, each in _SUBJECTS.values())):
+            plain = Inspection(Adjustments(), {Adjustment.ETCD_LEARNER: _NO_REGISTRATION})
+            return [plain] * len(samples)
         inspections = []
-        with open_renderer(cluster.opts, environment, _build_pillar(samples[0])) as renderer:
+        with open_renderer(cluster.opts, saltenv, _build_pillar(samples[0])) as renderer:
             for node in samples:
                 if node is not samples[0]:
                     renderer.update_pillar(_build_pillar(node))
                 inspections.append(_inspect_roles(cluster.files, renderer, node))
     except UnreachableError as error:
-        log.info("cannot inspect the deployment in %s: %s", environment, error.message)
-        return [_leave_unadjusted(node, error.message, has_failed=True) for node in samples]
+        return [_give_up(node, error.message, is_master_at_fault=True) for node in samples]
     return inspections
 
 
@@ -208,13 +201,12 @@ def _build_pillar(node: NodeSpec) -> dict[str, object]:
     }
 
 
-def _leave_unadjusted(node: NodeSpec, reason: str, has_failed: bool = False) -> Inspection:
+def _give_up(node: NodeSpec, reason: str, is_master_at_fault: bool = False) -> Inspection:
+    unavailable = dict.fromkeys(Adjustment, reason)
+    if roles.INFRA not in node.roles:
+        del unavailable[Adjustment.COREDNS]
     return Inspection(
-        kills_controller_manager=True,
-        restarts_dns=roles.INFRA in node.roles,
-        uncordons=True,
-        reason=reason,
-        has_failed=has_failed,
+        Adjustments(inspection_error=reason if is_master_at_fault else ""), unavailable
     )
 
 
@@ -222,45 +214,39 @@ def _inspect_roles(files: FileServer, renderer: SlsRenderer, node: NodeSpec) -> 
     try:
         # The SLS renders differently if the minion is already up, for example after an interrupted
         # run. An adjustment has to be safe in both cases.
-        down, up = (_render(renderer, saltenv.ORCHESTRATION, is_up) for is_up in (False, True))
+        down, up = (_render(renderer, ORCHESTRATION, is_up) for is_up in (False, True))
     except DeployError as error:
-        log.info("cannot inspect the deployment of %s: %s", node.name, error.message)
-        return _leave_unadjusted(node, error.message)
-
+        return _give_up(node, error.message)
+    rendered = {**down, **up}
     unknown = [*find_unknown(down).items(), *find_unknown(up).items()]
-    known = {*down, *up}.difference(dict(unknown))
-    reason = ""
-    if REGISTER in known and (reason := _check_registration(renderer, {**down, **up}[REGISTER])):
-        known.remove(REGISTER)
-        unknown.append((REGISTER, {**down, **up}[REGISTER]))
+    obstacle = None if REGISTER in rendered else _NO_REGISTRATION
+    matches_row = REGISTER in rendered and REGISTER not in dict(unknown)
+    if matches_row and (obstacle := _check_registration(renderer, rendered[REGISTER])):
+        unknown.append((REGISTER, rendered[REGISTER]))
+    known = set(rendered).difference(dict(unknown))
     texts = [(key, _describe(files, node.version, key, state)) for key, state in unknown]
+    suspects = {
+        adjustment: [key for key, text in texts if key == state_id or _mentions(text, subject)]
+        for adjustment, (state_id, subject) in _SUBJECTS.items()
+    }
+    unavailable = {key: _explain(_insert_name(ids, node)) for key, ids in suspects.items() if ids}
+    if obstacle:
+        unavailable[Adjustment.ETCD_LEARNER] = obstacle
 
     def select(*state_ids: str) -> tuple[str, ...]:
         return tuple(state_id for state_id in state_ids if state_id in known)
 
-    def find_suspects(state_id: str, subject: str) -> list[str]:
-        return [key for key, text in texts if key == state_id or _mentions(text, subject)]
-
-    kills = find_suspects(known_states.KILL, _CONTROLLER_MANAGER)
-    restarts = find_suspects(known_states.RESTART_DNS, _DNS)
-    uncordons = find_suspects(known_states.UNCORDON, _UNCORDON)
-    etcd_clients = find_suspects(REGISTER, _ETCD)
-    return Inspection(
+    adjustments = Adjustments(
         skipped=select(known_states.KILL),
         deferred=select(known_states.RESTART_DNS),
-        skipped_uncordon=() if uncordons else select(known_states.UNCORDON),
-        registration=(*select(REGISTER), *dict.fromkeys(etcd_clients)),
+        skipped_uncordon=() if suspects[Adjustment.UNCORDON] else select(known_states.UNCORDON),
+        registration=(*select(REGISTER), *dict.fromkeys(suspects[Adjustment.ETCD_LEARNER])),
+        timeouts={key: known_states.JOB_TIMEOUT_S for key in down if _gives_up_early(down[key])},
         over_ssh=select(*known_states.OVER_SSH),
         mine_updates=select(known_states.UPDATE_MINE),
-        preparation=host_states.find_host_states(down, up) if _can_prepare(files, node) else None,
-        short_timeouts=host_states.find_short_timeouts(down),
-        accepts_learner=REGISTER in known and not etcd_clients,
-        kills_controller_manager=bool(kills),
-        restarts_dns=bool(restarts),
-        uncordons=bool(uncordons),
-        reason=reason
-        or _explain(_insert_name([*kills, *restarts, *uncordons, *etcd_clients], node)),
+        preparation=preparation.select_states(files, node.version, down, up),
     )
+    return Inspection(adjustments, unavailable)
 
 
 def _render(renderer: SlsRenderer, sls: str, is_minion_up: bool) -> States:
@@ -268,108 +254,60 @@ def _render(renderer: SlsRenderer, sls: str, is_minion_up: bool) -> States:
         "manage.up": [SAMPLE_NAME] if is_minion_up else [],
         "mine.get": {SAMPLE_NAME: known_states.SAMPLE_ADDRESS},
     }
-    return renderer.render(sls, runner_results)
+    return known_states.parse_states(renderer.render(sls, runner_results))
 
 
-def _check_registration(renderer: SlsRenderer, state: object) -> str:
-    """Return why the nested orchestration might not leave a learner alone, or ""."""
-    required = [arguments.get("require") or () for _, arguments in list_declarations(state)]
-    if not any({"salt": known_states.INSTALL_ETCD} in each for each in required):
+def _gives_up_early(state: State) -> bool:
+    return bool(state) and all(
+        arguments.get("tgt") == SAMPLE_NAME and known_states.has_short_timeout(function, arguments)
+        for function, arguments in state.items()
+    )
+
+
+def _check_registration(renderer: SlsRenderer, state: State) -> str | None:
+    """Return why the nested orchestration might not leave a learner alone."""
+    installation = {"salt": known_states.INSTALL_ETCD}
+    if not any(installation in (arguments.get("require") or ()) for arguments in state.values()):
         # Its health check would wait for a learner that has not started.
         return _explain([REGISTER])
     try:
         states = _render(renderer, known_states.REGISTRATION_SLS, is_minion_up=True)
     except DeployError as error:
         return error.message
-    unknown = min(
-        (list(find_unknown(states, each)) for each in known_states.REGISTRATIONS), key=len
-    )
-    return _explain(unknown) if unknown or known_states.ADD_MEMBER not in states else ""
+    if unknown := min((find_unknown(states, each) for each in known_states.REGISTRATIONS), key=len):
+        return _explain(unknown)
+    return None if known_states.ADD_MEMBER in states else _NO_REGISTRATION
 
 
-def _describe(files: FileServer, version: str, state_id: str, state: object) -> str:
+def _describe(files: FileServer, version: str, state_id: str, state: State) -> str:
     """Return the text of a state, with the source of the orchestrations that it starts.
 
     Those of add-ons are slow to render, and query the cluster.
     """
-    environment = saltenv.format_saltenv(version)
+    saltenv = format_saltenv(version)
     parts: list[object] = [state_id]
-    for function, arguments in list_declarations(state):
+    for function, arguments in state.items():
+        relevant = {
+            key: arguments[key] for key in arguments if not key.startswith(_UNRELATED_ARGUMENTS)
+        }
         mods = arguments.get("mods") or arguments.get("arg")
-        if mods and re.match(_ORCHESTRATION, str(arguments.get("name"))):
-            words = re.findall(r"[\w.-]+", str(mods))
-            names = [sls for sls in words if files.has_sls(sls, environment)]
-            sources = [_UNRELATED_SOURCE.sub("", files.read_sls(sls, environment)) for sls in names]
+        if mods and re.match(_ORCHESTRATE, str(arguments.get("name"))):
+            names = [
+                sls for sls in re.findall(r"[\w.-]+", str(mods)) if files.has_sls(sls, saltenv)
+            ]
+            sources = [_UNRELATED_SOURCE.sub("", files.read_sls(sls, saltenv)) for sls in names]
             parts += sources
             # What it includes has not been read.
             if not ("include:" in str(sources) and "etcd" in str([names, sources])):
-                del arguments["name"]
-        parts += [
-            function,
-            *(item for item in arguments.items() if not item[0].startswith(_UNRELATED_ARGUMENTS)),
-        ]
+                del relevant["name"]
+        parts += [function, relevant]
     return " ".join(map(str, parts))
 
 
 def _mentions(text: str, *subjects: str) -> bool:
-    return bool(re.search("|".join([*subjects, _ORCHESTRATION]), text, re.IGNORECASE))
+    return bool(re.search("|".join([*subjects, _ORCHESTRATE]), text, re.IGNORECASE))
 
 
-def _explain(unknown_states: Sequence[str]) -> str:
-    if not unknown_states:
-        return UNRECOGNIZED_STATES
+def _explain(unknown_states: Iterable[str]) -> str:
     names = [f'"{sanitize(state_id)}"' for state_id in dict.fromkeys(unknown_states)]
     return f"this release cannot tell what these states do: {format_first_names(names)}"
-
-
-def _can_prepare(files: FileServer, node: NodeSpec) -> bool:
-    if files.has_sls(saltenv.PREPARATION, saltenv.format_saltenv(node.version)):
-        # Salt would run that instead of the generated SLS.
-        return False
-    needed = (releases.KUBELET_PACKAGES, releases.SYSTEM_SETTINGS, releases.IMAGE_MACRO)
-    return all(sls.exists(files.has_sls, node.version) for sls in needed)
-
-
-def _build_warnings(
-    inspections: Mapping[str, Inspection], adjustments: Mapping[str, Adjustments], voter_count: int
-) -> list[Notice]:
-    """Return a warning for each disruption by MetalK8s's deployment that cannot be avoided."""
-    voter_risk = "etcd tolerates one failure less until each member has started"
-    if voter_count == 1:
-        voter_risk = (
-            "the API is down from then until the second member has copied the database, and stays"
-            " down if that member fails to start"
-        )
-    warnings = []
-    disruptions: dict[str, Callable[[str], bool]] = {
-        f"adds the etcd member as a voter before it runs: {voter_risk}": (
-            lambda name: adjustments[name].etcd_join == EtcdJoin.VOTER
-        ),
-        "may end by killing every kube-controller-manager, which then restarts ever more slowly": (
-            lambda name: inspections[name].kills_controller_manager
-        ),
-        "may restart CoreDNS for each node": lambda name: inspections[name].restarts_dns,
-        "may uncordon each node before it is verified, so that workloads can start there": (
-            lambda name: inspections[name].uncordons
-        ),
-    }
-    for disruption, is_caused_by in disruptions.items():
-        if names := list(filter(is_caused_by, adjustments)):
-            message = (
-                f"MetalK8s's deployment of {format_first_names(names)} {disruption}. This is not"
-                f" avoided because {inspections[names[0]].reason}"
-            )
-            warnings.append(to_notice(message))
-    early_restarts = [
-        name
-        for name in adjustments
-        if inspections[name].restarts_dns and inspections[name].skipped_uncordon
-    ]
-    if early_restarts:
-        advice = Hint(
-            f"that restart cannot move CoreDNS to {format_first_names(early_restarts)}, because a"
-            " node is cordoned until it is verified; after the run, on the bootstrap node: ",
-            Command("kubectl --namespace kube-system rollout restart deployment coredns"),
-        )
-        warnings.append(Notice("coredns-restarts-early", advice))
-    return warnings

@@ -14,7 +14,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from metalk8s_expand.cluster.etcd.members import format_peer_url
-from metalk8s_expand.deployments.metalk8s.adjustments.state_calls import States, list_declarations
+
+# The arguments of each state function under one ID.
+State = Mapping[str, Mapping[str, Any]]
+States = Mapping[str, State]
 
 # The node for which the SLS is rendered. State IDs can contain its name, which, unlike a real one
 # such as "master", can be replaced there without ambiguity.
@@ -39,15 +42,16 @@ WAIT_FOR_MINION = "Wait minion available"
 
 CHECK_FUNCTION = "metalk8s_checks.node"
 SYNC_GRAINS_FUNCTION = "saltutil.sync_grains"
-RAW_SHELL = "raw_shell"
+# How long a job may take before Salt asks its minion whether it is still running. While the master
+# is slow, the response comes too late, and Salt takes the job for lost.
+JOB_TIMEOUT_S = 300
 
 # An argument that may have any value, or be absent.
 _ANY = object()
+ORDERING = {"order", "require", "require_in"}
 # These decide when and for how long a state runs, but not what it does.
-_SCHEDULING = {"order", "require", "require_in", "failhard", "retry", "timeout"}
+_SCHEDULING = {*ORDERING, "failhard", "retry", "timeout"}
 
-# The arguments of each state function under one ID.
-_Functions = Mapping[str, Mapping[str, object]]
 _NODE = {"tgt": SAMPLE_NAME}
 _SSH = {**_NODE, "ssh": True, "roster": _ANY}
 _GRAINS = {"sls": ["metalk8s.node.grains"], "saltenv": _ANY}
@@ -55,16 +59,16 @@ _WAIT = {"name": "metalk8s_saltutil.wait_minions", **_NODE, "expected_salt_versi
 _SSH_FUNCTION = "metalk8s.saltutil_cmd"
 
 # These install a minion. They are only rendered if the node has none that responds.
-OVER_SSH: Mapping[str, _Functions] = {
+OVER_SSH: States = {
     # Before 134.
-    "Install python36": {_SSH_FUNCTION: {"name": _ANY, RAW_SHELL: True, **_SSH}},
+    "Install python36": {_SSH_FUNCTION: {"name": _ANY, "raw_shell": True, **_SSH}},
     "Set grains ssh": {"salt.state": {**_GRAINS, **_SSH}},
     "Refresh grains": {_SSH_FUNCTION: {"name": SYNC_GRAINS_FUNCTION, **_SSH}},
     CHECK_HOST: {_SSH_FUNCTION: {"name": CHECK_FUNCTION, "kwarg": _ANY, **_SSH}},
     INSTALL_MINION: {"salt.state": {"sls": ["metalk8s.roles.minion"], "saltenv": _ANY, **_SSH}},
 }
 # These set up that minion, and need no Node.
-ON_MINION: Mapping[str, _Functions] = {
+ON_MINION: States = {
     "Wait minion available ssh": {"salt.runner": _WAIT},
     SYNC: {"salt.function": {"name": "saltutil.sync_all", "kwarg": _ANY, **_NODE}},
     # Since 130.0.4.
@@ -84,7 +88,7 @@ ON_MINION: Mapping[str, _Functions] = {
         "salt.runner": _WAIT,
     },
 }
-_DEPLOYMENT: Mapping[str, _Functions] = {
+_DEPLOYMENT: States = {
     **OVER_SSH,
     ACCEPT_KEY: {"salt.runner": {"name": "metalk8s_saltutil.accept_minion", "minion": SAMPLE_NAME}},
     **ON_MINION,
@@ -112,7 +116,7 @@ _DEPLOYMENT: Mapping[str, _Functions] = {
     },
 }
 # This adds nothing if the peer URL is in the member list, even as a learner.
-_ENSURE_MEMBER: _Functions = {
+_ENSURE_MEMBER: State = {
     "metalk8s_etcd.member_present": {
         "name": SAMPLE_NAME,
         "peer_urls": [format_peer_url(SAMPLE_ADDRESS)],
@@ -126,26 +130,34 @@ REGISTRATIONS = [
 ]
 
 
-def find_unknown(states: States, table: Mapping[str, _Functions] = _DEPLOYMENT) -> dict[str, Any]:
+def parse_states(high_data: Mapping[str, Any]) -> States:
+    """Convert a rendered SLS to the form of the table."""
+    states: dict[str, dict[str, dict[str, Any]]] = {state_id: {} for state_id in high_data}
+    for state_id, state in high_data.items():
+        for module, items in state.items() if isinstance(state, Mapping) else ():
+            if module.startswith("__") or not isinstance(items, list):
+                continue
+            pairs = [pair for item in items if isinstance(item, Mapping) for pair in item.items()]
+            for function in (item for item in items if isinstance(item, str)):
+                states[state_id][f"{module}.{function}"] = {str(key): each for key, each in pairs}
+    return states
+
+
+def find_unknown(states: States, table: States = _DEPLOYMENT) -> States:
     """Return the states that are not in the table, or differ from their row."""
-    declared = {state_id: dict(list_declarations(state)) for state_id, state in states.items()}
-    if any("use" in arguments for each in declared.values() for arguments in each.values()):
+    if any("use" in arguments for state in states.values() for arguments in state.values()):
         # That state inherits the arguments of others, and would become a no-op with them.
-        return dict(states)
-    return {
-        state_id: states[state_id]
-        for state_id, functions in declared.items()
-        if not _matches(functions, table.get(state_id))
-    }
+        return states
+    return {key: state for key, state in states.items() if not _matches(state, table.get(key))}
 
 
-def _matches(functions: _Functions, row: _Functions | None) -> bool:
-    if row is None or functions.keys() != row.keys():
+def _matches(state: State, row: State | None) -> bool:
+    if row is None or state.keys() != row.keys():
         return False
     return all(
-        _is_equal(functions[function].get(name), expected.get(name))
+        _is_equal(state[function].get(name), expected.get(name))
         for function, expected in row.items()
-        for name in {*functions[function], *expected} - _SCHEDULING
+        for name in {*state[function], *expected} - _SCHEDULING
     )
 
 
@@ -155,3 +167,12 @@ def _is_equal(value: object, expected: object) -> bool:
         items = [{key: each} for key, each in expected.items()]
         return len(value) == len(items) and all(item in value for item in items)
     return expected is _ANY or value == expected
+
+
+def has_short_timeout(function: str, arguments: Mapping[str, Any]) -> bool:
+    """Return whether a state would give up on its job before ``JOB_TIMEOUT_S``."""
+    is_job = function in ("salt.state", "salt.function") and not arguments.get("ssh")
+    timeout = arguments.get("timeout") or 0
+    is_short = isinstance(timeout, (int, float)) and timeout < JOB_TIMEOUT_S
+    # Retries would multiply a longer timeout for a minion that is really down.
+    return is_job and is_short and not arguments.get("retry")

@@ -20,12 +20,7 @@ from metalk8s_expand.cluster.nodes.manifest import Change
 from metalk8s_expand.cluster.nodes.roles import MASTER, format_label_key
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.workloads.loss_rules import Consent, Loss, LossData
-from metalk8s_expand.deployments.interface.traits import (
-    Adjustments,
-    AdjustmentsData,
-    EtcdJoin,
-    Traits,
-)
+from metalk8s_expand.deployments.interface.traits import Adjustments, EtcdJoin, Traits
 from metalk8s_expand.operations.expansion.planning.repair_rules import RoleChange
 from metalk8s_expand.operations.preflight.findings import PreflightData, PreflightResult
 from metalk8s_expand.operations.registration.blockers import (
@@ -133,7 +128,7 @@ class NodePlanData(TypedDict):
     refused: str | None
     # The commands in the messages above.
     commands: list[str]
-    adjustments: AdjustmentsData
+    adjustments: dict[str, object]
 
 
 class _RequiredWaveData(TypedDict):

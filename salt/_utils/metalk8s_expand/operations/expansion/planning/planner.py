@@ -232,9 +232,6 @@ class _Stages:
 
         node_plans = order_nodes([complete(draft) for draft in drafts])
         warnings = [*planned.warnings, *hosts.list_warnings(node_plans)]
-        registering = [each.node for each in node_plans if each.changes_node]
-        for installer, group in group_by_installer(cluster, registering).items():
-            warnings += installer.predict_side_effects(cluster, group, snapshot.nodes)
         return node_plans, warnings
 
     def _plan_adjustments(self, nodes: Sequence[NodeSpec]) -> AdjustmentPlan:

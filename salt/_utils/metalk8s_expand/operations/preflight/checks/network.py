@@ -85,7 +85,7 @@ def check_planes(host: CheckContext) -> Failures:
 
     The deployment chooses an address in each by itself, and must choose the declared one.
     """
-    declared, config = host.node.address, host.profile.planes
+    declared = host.node.address
     control_plane = host.cluster.control_plane
     planes = {"control plane": control_plane, "workload plane": host.cluster.workload_plane}
     addresses = _list_addresses(host) if any(planes.values()) else []
@@ -106,7 +106,7 @@ def check_planes(host: CheckContext) -> Failures:
             "configure the missing address on the host, or correct the address in the declaration",
             code="planes-no-address",
         )
-    if config is None:
+    if host.profile.workload_address_grain is None:
         return
     if len(candidates) > 1 and declared not in host.kept_addresses:
         # The etcd member is added with the declared address, and could never start at another.
@@ -114,12 +114,12 @@ def check_planes(host: CheckContext) -> Failures:
         yield CheckFailure(
             f"{', '.join(candidates)} are all in the control plane",
             f"{declared} alone",
-            f"remove the other addresses, or narrow {config.control_plane_key} in {config.file}",
+            "remove the other addresses, or narrow networks:controlPlane in bootstrap.yaml",
             Severity.ERROR if is_fatal else Severity.WARNING,
             code="planes-several-addresses",
         )
     if not all(planes.values()):
-        hint = f"read networks in {config.file} on the bootstrap node"
+        hint = "read networks in bootstrap.yaml on the bootstrap node"
         raise UnknownFactError("the network of a plane is unknown", hint)
 
 
@@ -290,9 +290,9 @@ def _find_link_faults(host: CheckContext, address: str, plane: str, severity: Se
 
 
 def _find_small_mtu(host: CheckContext, address: str, severity: Severity) -> Failures:
-    required, planes = host.cluster.workload_mtu, host.profile.planes
-    if required is None and planes:
-        hint = f"read {planes.mtu_key} in {planes.file} on the bootstrap node"
+    required = host.cluster.workload_mtu
+    if required is None and host.profile.workload_address_grain:
+        hint = "read networks:workloadPlane:mtu in bootstrap.yaml on the bootstrap node"
         raise UnknownFactError("the MTU of the workload plane is unknown", hint)
     header_bytes = host.profile.network_plugin.tunnel_header_bytes
     for name, link in _select_links(host, address).items():
@@ -335,7 +335,7 @@ def _find_packet_loss(host: CheckContext) -> Failures:
 
 def has_separate_workload_plane(node: NodeSpec, cluster: ClusterFacts) -> bool:
     """Such a network needs its own pings, which the checks ``api`` and ``mtu`` do not send."""
-    has_planes = cluster.get_profile(node).planes is not None
+    has_planes = cluster.get_profile(node).workload_address_grain is not None
     return has_planes and not _is_within(node.address, cluster.workload_plane)
 
 
