@@ -49,28 +49,24 @@ _UNSUPPORTED_REASON = supported.describe_unsupported(salt.version.__saltstack_ve
 if _UNSUPPORTED_REASON:
 
     def runner_boundary(get_context, get_opts, read_only, on_failure):
-        """Stand in for the library's decorator of this name if the library cannot be imported.
-
-        The decorated function is left unchanged. It is never called, because ``__virtual__`` then
-        refuses to load this module.
-        """
+        """Let this module be imported, so that ``__virtual__`` can say why it does not load."""
         return lambda function: function
 
 else:
+    import metalk8s_expand.commands.expand
+    import metalk8s_expand.commands.health
+    import metalk8s_expand.commands.logs
+    import metalk8s_expand.commands.preflight
+    import metalk8s_expand.commands.prepare
+    import metalk8s_expand.commands.queue
+    import metalk8s_expand.commands.reboot_node
+    import metalk8s_expand.commands.register
+    import metalk8s_expand.commands.remove_node
+    import metalk8s_expand.commands.replace_node
+    import metalk8s_expand.commands.report
+    import metalk8s_expand.commands.status
     from metalk8s_expand.cluster.config.arguments import parse_node_name
-    from metalk8s_expand.commands import expand as expansion_commands
-    from metalk8s_expand.commands import health as health_command
     from metalk8s_expand.commands import lifecycle
-    from metalk8s_expand.commands import logs as logs_command
-    from metalk8s_expand.commands import preflight as preflight_commands
-    from metalk8s_expand.commands import prepare as preparation_command
-    from metalk8s_expand.commands import queue as queue_commands
-    from metalk8s_expand.commands import reboot_node as reboot_command
-    from metalk8s_expand.commands import register as registration_commands
-    from metalk8s_expand.commands import remove_node as removal_command
-    from metalk8s_expand.commands import replace_node as replacement_command
-    from metalk8s_expand.commands import report as report_command
-    from metalk8s_expand.commands import status as status_command
     from metalk8s_expand.commands.boundary import runner_boundary
     from metalk8s_expand.commands.context import CommandContext
     from metalk8s_expand.loader import detect_mixed_installation
@@ -94,6 +90,7 @@ def _report_failure(function, arguments, error):
 
 
 def _boundary(read_only=False):
+    """Check a function's arguments before it runs, and turn its errors into exit codes."""
     return runner_boundary(lambda: __context__, lambda: __opts__, read_only, _report_failure)
 
 
@@ -152,7 +149,7 @@ def plan(
         salt-run metalk8s_expand.plan profiles=worker
         salt-run metalk8s_expand.plan worker-9 profile=worker address=10.200.0.19
     """
-    return expansion_commands.plan(_context(), locals())
+    return metalk8s_expand.commands.expand.plan(_context(), locals())
 
 
 @_boundary(read_only=True)
@@ -172,7 +169,7 @@ def manifest(node, **kwargs):
         salt-run metalk8s_expand.manifest worker-1 > worker-1.yaml
         salt-run metalk8s_expand.manifest worker-9 profile=worker address=10.200.0.19 > node.yaml
     """
-    return registration_commands.manifest(_context(), parse_node_name(node), kwargs)
+    return metalk8s_expand.commands.register.manifest(_context(), parse_node_name(node), kwargs)
 
 
 @_boundary()
@@ -194,7 +191,9 @@ def register(node, dry_run=False, **kwargs):
 
         salt-run metalk8s_expand.register worker-1
     """
-    return registration_commands.register(_context(), parse_node_name(node), kwargs, dry_run)
+    return metalk8s_expand.commands.register.register(
+        _context(), parse_node_name(node), kwargs, dry_run
+    )
 
 
 @_boundary(read_only=True)
@@ -222,7 +221,7 @@ def declare(nodes=None):
         salt-run metalk8s_expand.declare > declared.sls
         salt-run metalk8s_expand.declare 'worker-*' --out=json
     """
-    return registration_commands.declare(_context(), nodes)
+    return metalk8s_expand.commands.register.declare(_context(), nodes)
 
 
 @_boundary(read_only=True)
@@ -246,7 +245,7 @@ def check_ssh(nodes=None, profiles=None):
 
         salt-run metalk8s_expand.check_ssh worker-1
     """
-    return preflight_commands.check_ssh(_context(), nodes, profiles)
+    return metalk8s_expand.commands.preflight.check_ssh(_context(), nodes, profiles)
 
 
 @_boundary(read_only=True)
@@ -277,7 +276,7 @@ def host_keys(nodes=None, profiles=None):
         salt-run metalk8s_expand.host_keys
         salt-run metalk8s_expand.host_keys 'worker-*' --out=json
     """
-    return preflight_commands.host_keys(_context(), nodes, profiles)
+    return metalk8s_expand.commands.preflight.host_keys(_context(), nodes, profiles)
 
 
 @_boundary(read_only=True)
@@ -302,7 +301,7 @@ def preflight(nodes=None, profiles=None):
         salt-run metalk8s_expand.preflight
         salt-run metalk8s_expand.preflight 'worker-*'
     """
-    return preflight_commands.preflight(_context(), nodes, profiles)
+    return metalk8s_expand.commands.preflight.preflight(_context(), nodes, profiles)
 
 
 @_boundary()
@@ -353,7 +352,7 @@ def add_node(
         salt-run metalk8s_expand.add_node worker-1
         salt-run metalk8s_expand.add_node worker-9 profile=worker address=10.200.0.19
     """
-    return expansion_commands.expand(_context(), locals())
+    return metalk8s_expand.commands.expand.expand(_context(), locals())
 
 
 @_boundary()
@@ -402,7 +401,7 @@ def prepare(
         salt-run metalk8s_expand.prepare nodes='cp-1,worker-*' dry_run=True
         salt-run metalk8s_expand.prepare profiles=worker max_parallel=3
     """
-    return preparation_command.prepare(_context(), locals())
+    return metalk8s_expand.commands.prepare.prepare(_context(), locals())
 
 
 @_boundary()
@@ -478,7 +477,7 @@ def expand(
         salt-run metalk8s_expand.expand plan=2c26b46b68ff
         salt-run metalk8s_expand.expand worker-1 redeploy=True
     """
-    return expansion_commands.expand(_context(), locals())
+    return metalk8s_expand.commands.expand.expand(_context(), locals())
 
 
 @_boundary()
@@ -545,7 +544,7 @@ def reboot_node(
         salt-run metalk8s_expand.reboot_node worker-1 dry_run=True
         salt-run metalk8s_expand.reboot_node 'worker-*' sls=patch confirm=True
     """
-    return reboot_command.reboot_node(_context(), locals())
+    return metalk8s_expand.commands.reboot_node.reboot_node(_context(), locals())
 
 
 @_boundary()
@@ -619,7 +618,7 @@ def remove_node(
         salt-run metalk8s_expand.remove_node cp-1 force=True
         salt-run metalk8s_expand.remove_node worker-1,worker-2,cp-2 max_parallel=2
     """
-    return removal_command.remove_node(_context(), locals())
+    return metalk8s_expand.commands.remove_node.remove_node(_context(), locals())
 
 
 @_boundary()
@@ -690,7 +689,7 @@ def replace_node(
         salt-run metalk8s_expand.replace_node cp-1 force=True
         salt-run metalk8s_expand.replace_node worker-1 new=worker-9 confirm=True
     """
-    return replacement_command.replace_node(_context(), locals())
+    return metalk8s_expand.commands.replace_node.replace_node(_context(), locals())
 
 
 @_boundary()
@@ -715,7 +714,7 @@ def request(node=None, retry=False):
         salt-run metalk8s_expand.request worker-1
         salt-run metalk8s_expand.request worker-1 retry=True
     """
-    return queue_commands.request(_context(), node, retry)
+    return metalk8s_expand.commands.queue.request(_context(), node, retry)
 
 
 @_boundary()
@@ -734,7 +733,7 @@ def work():
 
         salt-run metalk8s_expand.work
     """
-    return queue_commands.work(_context())
+    return metalk8s_expand.commands.queue.work(_context())
 
 
 @_boundary(read_only=True)
@@ -778,7 +777,7 @@ def status(follow=False, certificates=True, verbose=False):
         salt-run metalk8s_expand.status
         salt-run metalk8s_expand.status follow=True
     """
-    return status_command.status(_context(), follow, certificates, verbose)
+    return metalk8s_expand.commands.status.status(_context(), follow, certificates, verbose)
 
 
 @_boundary()
@@ -799,7 +798,7 @@ def stop(wait_s=0):
 
         salt-run metalk8s_expand.stop wait_s=600
     """
-    return status_command.stop(_context(), wait_s)
+    return metalk8s_expand.commands.status.stop(_context(), wait_s)
 
 
 @_boundary(read_only=True)
@@ -832,7 +831,7 @@ def health(nodes=None, profiles=None, probe=False, verbose=False):
         salt-run metalk8s_expand.health
         salt-run metalk8s_expand.health probe=True
     """
-    return health_command.health(_context(), nodes, profiles, probe, verbose)
+    return metalk8s_expand.commands.health.health(_context(), nodes, profiles, probe, verbose)
 
 
 @_boundary(read_only=True)
@@ -861,7 +860,7 @@ def report(run=None, format="text", content=False):
         salt-run metalk8s_expand.report format=html content=True > report.html
         salt-run metalk8s_expand.report 20261129090824 format=trace > trace.json
     """
-    return report_command.report(_context(), run, format, content)
+    return metalk8s_expand.commands.report.report(_context(), run, format, content)
 
 
 @_boundary(read_only=True)
@@ -899,7 +898,7 @@ def logs(node, lines=50):
         salt-run metalk8s_expand.logs worker-1
         salt-run metalk8s_expand.logs worker-1 lines=200 --out=json
     """
-    return logs_command.logs(_context(), node, lines)
+    return metalk8s_expand.commands.logs.logs(_context(), node, lines)
 
 
 @_boundary(read_only=True)
@@ -925,4 +924,4 @@ def trees():
 
         salt-run metalk8s_expand.trees
     """
-    return status_command.trees(_context())
+    return metalk8s_expand.commands.status.trees(_context())

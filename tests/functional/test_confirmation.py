@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.commands.context import CONFIRMATION_PROMPT
+from metalk8s_expand.commands.lifecycle import CONFIRMATION_PROMPT
 from tests import masters
 from tests.fakes.runner import drifted
 from tests.functional.expanding_master import ExpandingMaster

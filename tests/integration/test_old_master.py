@@ -23,7 +23,7 @@ import pytest
 import yaml
 
 from bundle import build_3002
-from metalk8s_expand.commands.context import CONFIRMATION_PROMPT
+from metalk8s_expand.commands.lifecycle import CONFIRMATION_PROMPT
 from tests.documented import DOCS
 from tests.functional.bootstrap_host import ENVIRONMENT, OLD_VERSION
 from tests.integration import old_master

@@ -18,8 +18,6 @@ from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.snapshot_policy import SnapshotSettings
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.commands import lifecycle
-from metalk8s_expand.commands.context import CommandContext
 from metalk8s_expand.commands.remove_node import RemoveNode
 from metalk8s_expand.operations.registration import node_registration, ownership_record
 from metalk8s_expand.operations.registration.ownership_store import has_record
@@ -218,24 +216,18 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
                 {"id": "lab_master", "cachedir": str(tmp_path), "pki_dir": str(tmp_path)}, cluster
             )
 
-            def run_exclusively(ctx, command, resume, wait_s, scope, begin, work):
-                lock: Any = FakeLock(ctx.clock)
-                journal: Any = watch_writer()
-                return work(RunContext(world, ctx.clock, ctx.progress, lock, journal, str, resume))
-
-            with (
-                mock.patch.object(lifecycle, "run_exclusively", run_exclusively),
-                mock.patch.object(CommandContext, "settings", return_value=declared),
-                mock.patch.object(context.etcd_snapshot, "take_etcd_snapshot", return_value=None),
-            ):
+            with mock.patch.object(context.etcd_snapshot, "take_etcd_snapshot", return_value=None):
 
                 def remove(options: RemovalOptions) -> dict[str, Any]:
-                    clock = Clock()
+                    action, clock = RemoveNode(RemovalRequest((leaving.name,), options)), Clock()
+                    lock: Any = FakeLock(clock)
+                    journal: Any = watch_writer()
                     progress = Progress(world.opts, clock)
-                    ctx = CommandContext(world.opts, clock, progress, None, world)  # type: ignore[arg-type]
-                    return lifecycle.run_and_report(
-                        ctx, RemoveNode(RemovalRequest((leaving.name,), options))
+                    run = RunContext(
+                        world, clock, progress, lock, journal, str, action.build_command
                     )
+                    [result] = action.execute(run, declared)
+                    return {**result.report.as_dict(), "unchanged": result.is_unchanged}
 
                 with pytest.raises(ConflictError, match="refused"):
                     remove(RemovalOptions(force=True))

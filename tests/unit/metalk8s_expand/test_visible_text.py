@@ -180,7 +180,7 @@ def test_lease_of_lock_is_escaped() -> None:
 
 def test_journal_is_escaped() -> None:
     record = journal_record.JournalRecord("r", HOSTILE, "h", 1, 0.0, lines=(LogLine(HOSTILE),))
-    parsed = journal_record.parse(journal_record.serialize(record))
+    parsed = journal_record.parse(journal_record.Serializer().serialize(record))
     assert parsed is not None
     assert (parsed.command, [line.text for line in parsed.lines]) == (SHOWN, [SHOWN])
 

@@ -1,14 +1,10 @@
 """Translate the library's results and errors into what Salt expects from each kind of plugin.
 
-Runners need the most care. Salt reports a runner's TypeError as "invalid arguments" and counts the
-call as a success. Salt also detects failure in two ways: the ``retcode`` key of the result becomes
-the exit code of salt-run, while ``__context__["retcode"]`` decides whether the call succeeded
-inside an orchestration. Every public runner function goes through this module so that the two
-values agree. A result must not contain the key ``data``, which Salt would interpret as state
-results.
-
-The TypeError is caught in ``low`` in salt/client/mixins.py, as of Salt 3008.3. For the exit code,
-see https://github.com/saltstack/salt/issues/61173.
+Runners need the most care. Salt reports a runner's TypeError as "invalid arguments", and counts the
+call as a success (``low`` in salt/client/mixins.py, as of 3008.3). The result's ``retcode`` becomes
+the exit code of salt-run, while ``__context__["retcode"]`` decides in an orchestration, so the two
+must agree (https://github.com/saltstack/salt/issues/61173). A result must not have the key
+``data``, which Salt would take for state results.
 """
 
 from __future__ import annotations
@@ -21,39 +17,22 @@ import logging
 import os
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from contextlib import contextmanager
-from typing import Any, ParamSpec, TypedDict, TypeVar
+from typing import Any
 
 from salt.exceptions import CommandExecutionError, SaltClientError, SaltException
 
 from metalk8s_expand.platform import tracebacks
+from metalk8s_expand.platform.console import salt_output
 from metalk8s_expand.platform.console.messages import render_error
-from metalk8s_expand.platform.console.salt_output import (
-    adapt_result,
-    build_printable_result,
-    hide_resource_warnings,
-    uses_default_outputter,
-)
-from metalk8s_expand.platform.errors import (
-    INTERNAL_HINT,
-    ErrorData,
-    ExpandError,
-    InvalidField,
-    SettingsError,
-)
+from metalk8s_expand.platform.errors import INTERNAL_HINT, ExpandError
+from metalk8s_expand.platform.salt_calls import terminal
 from metalk8s_expand.platform.salt_calls.runners import protect_events_from_forks
-from metalk8s_expand.platform.salt_calls.terminal import (
-    discard_unread_output,
-    hide_logs_from_terminal,
-    hide_routine_logs,
-    is_salt_run,
-)
 
 log = logging.getLogger(__name__)
 
-P = ParamSpec("P")
-R = TypeVar("R")
-ContextGetter = Callable[[], MutableMapping[str, Any]]
-OptsGetter = Callable[[], Mapping[str, Any]]
+Function = Callable[..., Any]
+Opts = Mapping[str, Any]
+StateResult = dict[str, Any]
 # Receives the name of a function that has failed, its arguments and the error.
 FailureHandler = Callable[[str, Mapping[str, object], ExpandError], None]
 
@@ -64,77 +43,36 @@ OMITTED = "<default>"
 # Young objects are collected far less often than by default. The older generations then need lower
 # thresholds, or a long run would hardly ever collect them.
 GC_THRESHOLDS = (50_000, 2, 2)
-# The options of salt-run that accept any word as their value, by their keys in ``__opts__``.
-FREE_TEXT_OPTIONS = {
-    "output": "--out",
-    "output_file": "--out-file",
-    "log_file": "--log-file",
-    "jid": "--jid",
-    "state_output": "--state-output",
-    "state_verbose": "--state-verbose",
-    "profiling_path": "--profiling-path",
-    "username": "--username",
-}
-
-
-class StateResult(TypedDict):
-    """The return value that Salt expects from a state function."""
-
-    name: str
-    changes: dict[str, Any]
-    # None means that the state would make changes (test=True).
-    result: bool | None
-    comment: str
-
-
-class FailedStateResult(StateResult):
-    """The return value of a failed state. Salt passes the additional key on to the caller."""
-
-    error: ErrorData
 
 
 def runner_boundary(
-    get_context: ContextGetter,
-    get_opts: OptsGetter = dict,
+    get_context: Callable[[], MutableMapping[str, Any]],
+    get_opts: Callable[[], Opts] = dict,
     read_only: bool = False,
-    on_failure: FailureHandler | None = None,
-) -> Callable[[Callable[P, R]], Callable[P, R | dict[str, Any]]]:
-    """Return a decorator that gives a runner function uniform error handling and exit codes.
+    on_failure: FailureHandler = lambda name, arguments, error: None,
+) -> Callable[[Function], Function]:
+    """Make a runner function return ``{"retcode": n, "error": {...}}`` instead of raising.
 
-    Use it as ``@runner_boundary(lambda: __context__, lambda: __opts__)``. The arguments are
-    functions because Salt's loader injects the dunders only after it has executed the module.
-
-    The decorated function returns its usual result, or ``{"retcode": n, "error": {...}}`` if it
-    raises. In both cases, the exit code is also stored in ``__context__["retcode"]``. When an
-    operator calls it with ``salt-run``, the error is rendered as text. For ``read_only``, see
-    ``parse_call``.
+    It takes getters, because Salt injects ``__context__`` and ``__opts__`` only after it has
+    executed the plugin. A ``read_only`` function ignores ``test=True``.
     """
 
-    def decorate(function: Callable[P, R]) -> Callable[P, R | dict[str, Any]]:
+    def decorate(function: Function) -> Function:
         @functools.wraps(function)
-        def wrapper(*args: P.args, **kwargs: P.kwargs) -> Any:
-            # Clear the exit code of any earlier call in this process.
+        def wrapper(*args: object, **kwargs: object) -> Any:
             get_context()["retcode"] = 0
             opts = get_opts()
-            protect_events_from_forks()
-            if is_salt_run(opts):
-                hide_resource_warnings()
-                discard_unread_output()
-                _reduce_garbage_collection()
-            if is_called_by_operator(opts):
-                hide_routine_logs()
-            caller_kwargs = drop_salt_kwargs(kwargs)
-            result: Any = _call_runner_function(
-                opts, function, read_only, on_failure, *args, **caller_kwargs
-            )
+            _prepare_process(opts)
+            arguments = drop_salt_kwargs(kwargs)
+            result = _call_runner_function(opts, function, args, arguments, read_only, on_failure)
             if isinstance(result, ExpandError):
                 error, result = result, {"retcode": result.retcode, "error": result.as_dict()}
                 if prints_for_terminal(opts):
-                    result |= build_printable_result(opts, "error", render_error(error))
+                    result |= salt_output.build_printable_result(opts, "error", render_error(error))
             retcode = result.get("retcode") if isinstance(result, Mapping) else None
             get_context()["retcode"] = retcode if isinstance(retcode, int) else 0
-            if is_called_by_operator(opts) and not uses_default_outputter(opts):
-                return adapt_result(result)
+            if is_called_by_operator(opts) and not prints_for_terminal(opts):
+                return salt_output.adapt_result(result)
             return result
 
         wrapper.__signature__ = _build_open_signature(function)  # type: ignore[attr-defined]
@@ -145,9 +83,69 @@ def runner_boundary(
     return decorate
 
 
+def _call_runner_function(
+    opts: Opts,
+    function: Function,
+    args: tuple[object, ...],
+    arguments: Mapping[str, object],
+    read_only: bool,
+    on_failure: FailureHandler,
+) -> Any:
+    """Return the function's result, or the ExpandError with which it has failed."""
+    # Minions load this module too, and need no parser for declarations.
+    from metalk8s_expand.commands import call_arguments
+
+    name, signature = function.__name__, inspect.signature(function)
+    # Drop those of any earlier call in this process.
+    tracebacks.take()
+    try:
+        if terminal.is_salt_run(opts) and opts.get("fun") == FUNCTION_PREFIX + name:
+            call_arguments.reject_swallowed_arguments(opts, name, signature)
+        arguments = call_arguments.parse_call(name, signature, args, arguments, read_only)
+        result = function(**arguments)
+        if not tracebacks.has_any():
+            return result
+        error = ExpandError(f"{name}: it has continued after an internal error", hint=INTERNAL_HINT)
+    except Exception as exception:
+        result = error = convert_exception(opts, exception, name)
+        if error is exception:
+            with terminal.hide_logs_from_terminal(opts):
+                log.error("%s: %s", name, error)
+    try:
+        on_failure(name, arguments, error)
+    except Exception:
+        log.exception("%s: its error was not saved", name)
+    return result
+
+
+def convert_exception(opts: Opts, error: Exception, operation: str) -> ExpandError:
+    if isinstance(error, ExpandError):
+        return error
+    description = tracebacks.record(error)
+    if not isinstance(error, SaltException):
+        log.error("%s: %s", operation, description, exc_info=error)
+        return ExpandError(f"{operation}: {description}", hint=INTERNAL_HINT)
+    with terminal.hide_logs_from_terminal(opts):
+        log.error("%s: %s", operation, error, exc_info=error)
+    # Salt's other exceptions can quote a template or a pillar.
+    text = f": {error}" if isinstance(error, SaltClientError) else ""
+    message = f"{operation}: Salt failed with {type(error).__name__}{text}"
+    return ExpandError(message, code="salt-error", hint="read the master's log")
+
+
+def _prepare_process(opts: Opts) -> None:
+    protect_events_from_forks()
+    if terminal.is_salt_run(opts):
+        salt_output.hide_resource_warnings()
+        terminal.discard_unread_output()
+        _reduce_garbage_collection()
+    if is_called_by_operator(opts):
+        terminal.hide_routine_logs()
+
+
 @functools.cache
 def _reduce_garbage_collection() -> None:
-    """Keep Python from scanning Salt's modules again and again. This affects the whole process."""
+    """Keep Python from scanning Salt's modules again and again."""
     # Many orchestrations run at once, so their memory matters more than their speed.
     os.register_at_fork(after_in_child=functools.partial(gc.set_threshold, *gc.get_threshold()))
     gc.set_threshold(*GC_THRESHOLDS)
@@ -155,64 +153,49 @@ def _reduce_garbage_collection() -> None:
     atexit.register(gc.freeze)
 
 
-def _build_open_signature(function: Callable[..., object]) -> inspect.Signature:
-    """Return the function's signature, extended to accept any keyword argument.
-
-    Otherwise Salt would reject an unknown keyword itself, with its own exit code.
-    """
-    signature = inspect.signature(function)
+def _build_open_signature(function: Function) -> inspect.Signature:
+    """Accept any keyword, or Salt would reject an unknown one with an exit code of its own."""
     parameters = [
-        parameter.replace(default=OMITTED) if parameter.default is None else parameter
-        for parameter in signature.parameters.values()
+        each.replace(default=OMITTED) if each.default is None else each
+        for each in inspect.signature(function).parameters.values()
+        if each.kind is not each.VAR_KEYWORD
     ]
-    if all(parameter.kind is not parameter.VAR_KEYWORD for parameter in parameters):
-        parameters.append(inspect.Parameter("kwargs", inspect.Parameter.VAR_KEYWORD))
-    return signature.replace(parameters=parameters)
+    kwargs = inspect.Parameter("kwargs", inspect.Parameter.VAR_KEYWORD)
+    return inspect.Signature([*parameters, kwargs])
 
 
 def drop_salt_kwargs(kwargs: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the keyword arguments without the job metadata that Salt adds (``__pub_jid``, …)."""
-    return {key: value for key, value in kwargs.items() if not key.startswith("__")}
+    """Drop what Salt has added: the job's metadata, such as ``__pub_jid``, and our defaults."""
+    return {k: value for k, value in kwargs.items() if not k.startswith("__") and value != OMITTED}
 
 
-def prints_for_terminal(opts: Mapping[str, Any]) -> bool:
-    return uses_default_outputter(opts) and is_called_by_operator(opts)
-
-
-def is_called_by_operator(opts: Mapping[str, Any]) -> bool:
-    """Return whether ``salt-run`` was started with one of our runner functions.
-
-    This is False if an orchestration, a reactor or Salt's API called the runner function.
-    """
-    # ``fun`` is the function on the command line. If it is an orchestration, the orchestration
-    # consumes the results of the runners that it calls.
+def is_called_by_operator(opts: Opts) -> bool:
+    """This is False for a reactor, for salt-api, and in ``salt-run state.orchestrate``."""
     typed_function = str(opts.get("fun") or FUNCTION_PREFIX)
-    return is_salt_run(opts) and typed_function.startswith(FUNCTION_PREFIX)
+    return terminal.is_salt_run(opts) and typed_function.startswith(FUNCTION_PREFIX)
+
+
+def prints_for_terminal(opts: Opts) -> bool:
+    return salt_output.uses_default_outputter(opts) and is_called_by_operator(opts)
 
 
 @contextmanager
 def module_boundary() -> Iterator[None]:
-    """Re-raise the library's errors as the exception that Salt expects from execution modules.
-
-    This includes invalid input, because ``salt.cmd`` would treat a SaltInvocationError as a
-    mistake in its own arguments, print its own usage, and count the call as a success.
-    """
+    """Invalid input is no SaltInvocationError, which ``salt.cmd`` would count as a success."""
     try:
         yield
     except ExpandError as error:
         raise CommandExecutionError(str(error)) from error
 
 
-def roster_boundary(function: Callable[P, R]) -> Callable[P, R]:
-    """Decorate a roster's ``targets`` so that expected errors are raised as SaltClientError.
+def roster_boundary(function: Function) -> Function:
+    """salt-ssh prints any error but a SaltClientError as a traceback.
 
-    salt-ssh prints a SaltClientError as a message and any other error as a traceback. After an
-    OSError it would even carry on without targets, and connect to the name with default
-    credentials.
+    After an OSError it would even carry on, and connect to the name with default credentials.
     """
 
     @functools.wraps(function)
-    def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
+    def wrapper(*args: object, **kwargs: object) -> Any:
         try:
             return function(*args, **kwargs)
         except (ExpandError, OSError) as error:
@@ -221,121 +204,32 @@ def roster_boundary(function: Callable[P, R]) -> Callable[P, R]:
     return wrapper
 
 
-def build_failed_state(name: str, error: ExpandError) -> FailedStateResult:
-    return FailedStateResult(
-        name=name, changes={}, result=False, comment=str(error), error=error.as_dict()
-    )
-
-
-def state_boundary(function: Callable[..., Any]) -> Callable[..., StateResult]:
-    """Turn a function that returns its changes into a Salt state function.
-
-    The function returns a mapping, a list or a message, or something empty if nothing changed.
-    With test=True it returns the changes that it would make. An ExpandError fails the state.
-    """
+def state_boundary(function: Function) -> Callable[..., StateResult]:
+    """Make a state of a function that returns its changes: a mapping, a list, a text or nothing."""
 
     @functools.wraps(function)
-    def wrapper(name: str, *args: Any, **kwargs: Any) -> StateResult:
+    def wrapper(name: str, *args: object, **kwargs: object) -> StateResult:
         try:
             changes = function(name, *args, **kwargs)
         except ExpandError as error:
             log.error("%s: %s", function.__name__, error)
             return build_failed_state(name, error)
         if not changes:
-            return StateResult(name=name, changes={}, result=True, comment="Nothing to change.")
-        changes = dict(changes) if isinstance(changes, Mapping) else {"changes": changes}
+            return build_state(name, True, "Nothing to change.")
+        changes = changes if isinstance(changes, Mapping) else {"changes": changes}
         # Salt's loader injects __opts__ into the module that defines the state function.
-        opts = function.__globals__.get("__opts__", {})
-        if opts.get("test"):
-            return StateResult(
-                name=name, changes=changes, result=None, comment="This would change."
-            )
-        return StateResult(name=name, changes=changes, result=True, comment="Changed.")
+        if function.__globals__.get("__opts__", {}).get("test"):
+            return build_state(name, None, "This would change.", changes)
+        return build_state(name, True, "Changed.", changes)
 
     return wrapper
 
 
-def convert_exception(opts: Mapping[str, Any], error: Exception, operation: str) -> ExpandError:
-    """Return the error with which an exception ends an operation."""
-    if isinstance(error, ExpandError):
-        return error
-    description = tracebacks.record(error)
-    if isinstance(error, SaltException):
-        with hide_logs_from_terminal(opts):
-            log.error("%s: %s", operation, error, exc_info=error)
-        message = f"{operation}: Salt failed with {type(error).__name__}"
-        # Salt's other exceptions can quote a template or a pillar.
-        if isinstance(error, SaltClientError):
-            message += f": {error}"
-        return ExpandError(message, code="salt-error", hint="read the master's log")
-    log.error("%s: %s", operation, description, exc_info=error)
-    return ExpandError(f"{operation}: {description}", hint=INTERNAL_HINT)
+def build_state(
+    name: str, result: bool | None, comment: str, changes: Mapping[str, Any] = {}
+) -> StateResult:
+    return {"name": name, "result": result, "changes": dict(changes), "comment": comment}
 
 
-def _find_swallowed_arguments(
-    opts: Mapping[str, Any], signature: inspect.Signature
-) -> Iterator[InvalidField]:
-    """Yield the options of salt-run whose value was meant for the function."""
-    for key, option in FREE_TEXT_OPTIONS.items():
-        value = str(opts.get(key) or "")
-        # Salt makes some paths absolute.
-        name, equals, _ = value.rpartition("/")[2].partition("=")
-        if equals and name in (*signature.parameters, "test"):
-            yield InvalidField(option, value, "has taken an argument", "give the option a value")
-    path = opts.get("profiling_path")
-    if path and "/" not in path and not opts.get("profiling_enabled"):
-        hint = "Salt reads --prof as this option; select nodes with profiles=PROFILE"
-        yield InvalidField("--profiling-path", path, "has no effect", hint)
-
-
-def _reject_swallowed_arguments(
-    opts: Mapping[str, Any], name: str, signature: inspect.Signature
-) -> None:
-    """Raise SettingsError if an option of ``salt-run`` has taken an argument of the function."""
-    if not is_salt_run(opts) or opts.get("fun") != FUNCTION_PREFIX + name:
-        return
-    if problems := list(_find_swallowed_arguments(opts, signature)):
-        hint = "if a script supplies the value, check that the command before this one succeeded"
-        message = f"{name}: invalid arguments; nothing was changed"
-        raise SettingsError(message, code="invalid-argument", problems=problems, hint=hint)
-
-
-def _call_runner_function(
-    opts: Mapping[str, Any],
-    function: Callable[..., R],
-    read_only: bool,
-    on_failure: FailureHandler | None,
-    /,
-    *args: object,
-    **kwargs: object,
-) -> R | ExpandError:
-    """Validate the arguments and call the function. Return its result, or why it has failed."""
-    # Imported here because minions load this module too, and do not parse declarations.
-    from metalk8s_expand.commands.call_arguments import parse_call
-
-    name = function.__name__
-    signature = inspect.signature(function)
-    arguments = kwargs
-    result: R | ExpandError
-    # Drop those of any earlier call in this process.
-    tracebacks.take()
-    try:
-        _reject_swallowed_arguments(opts, name, signature)
-        arguments = parse_call(name, signature, args, kwargs, read_only)
-        log.debug("Calling runner function %s", name)
-        result = function(**arguments)
-        if not tracebacks.has_any():
-            return result
-        error = ExpandError(f"{name}: it has continued after an internal error", hint=INTERNAL_HINT)
-    except Exception as exception:
-        error = convert_exception(opts, exception, name)
-        if error is exception:
-            with hide_logs_from_terminal(opts):
-                log.error("%s: %s", name, error)
-        result = error
-    try:
-        if on_failure:
-            on_failure(name, arguments, error)
-    except Exception:
-        log.exception("%s: its error was not saved", name)
-    return result
+def build_failed_state(name: str, error: ExpandError) -> StateResult:
+    return {**build_state(name, False, str(error)), "error": error.as_dict()}

@@ -13,8 +13,7 @@ from typing import Any
 from metalk8s_expand.cluster.config.arguments import parse_all, validate_flags
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.commands.context import CommandContext, Result
-from metalk8s_expand.commands.exclusive_run import RunScope
-from metalk8s_expand.commands.lifecycle import Preview, perform
+from metalk8s_expand.commands.lifecycle import Preview, RunScope, perform
 from metalk8s_expand.operations.expansion import workflow
 from metalk8s_expand.operations.expansion.planning.plan import Plan, SelectPlan
 from metalk8s_expand.operations.expansion.planning.preview import preview_expansion

@@ -13,12 +13,8 @@ from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.hosts.undeclared_nodes import load_manifest
 from metalk8s_expand.cluster.nodes.manifest import infer_spec
 from metalk8s_expand.commands.context import CommandContext, Result
-from metalk8s_expand.operations.status.node_logs import (
-    LogPart,
-    LogsData,
-    render_logs,
-    sanitize_logs,
-)
+from metalk8s_expand.operations.status import node_logs
+from metalk8s_expand.operations.status.node_logs import LogPart, sanitize_logs
 from metalk8s_expand.platform.errors import (
     ExpandError,
     InvalidField,
@@ -39,14 +35,14 @@ SCRIPT_TIMEOUT_S = read_logs.TIMEOUT_S + 5
 def logs(ctx: CommandContext, node: object, lines: object) -> Result:
     name = arguments.parse_node_name(node)
     max_lines = arguments.parse_count("lines", lines, read_logs.MAX_READ_LINES)
-    settings = ctx.declaration()
+    settings, _ = ctx.read_raw_declaration()
     known = {*settings.nodes, *ctx.cluster.minions().accepted()}
     if not (name in known or load_manifest(ctx.opts, name) or ctx.cluster.kube.node(name)):
         hint = suggest(name, sorted(known))
         problem = InvalidField("node", name, "is not a declared node, a Node or a minion", hint)
         raise SettingsError(INVALID_ARGUMENTS_MESSAGE, problems=[problem])
 
-    data = LogsData(node=name, lines=max_lines, over="salt", parts=[], notes=[])
+    data = node_logs.LogsData(node=name, lines=max_lines, over="salt", parts=[], notes=[])
     try:
         data["parts"] = _read_over_salt(ctx, name, max_lines)
     except UnreachableError as salt_error:
@@ -64,7 +60,7 @@ def logs(ctx: CommandContext, node: object, lines: object) -> Result:
                 log=error.log,
                 cause=error.cause,
             ) from error
-    return ctx.render(render_logs, data)
+    return ctx.render(node_logs.render_logs, data)
 
 
 def _read_over_salt(ctx: CommandContext, name: str, max_lines: int) -> list[LogPart]:
@@ -86,11 +82,8 @@ def _read_over_ssh(
         # A rollback deletes the Node, and saves its manifest.
         node_obj = ctx.cluster.kube.node(name) or load_manifest(ctx.opts, name)
         if node_obj is None:
-            raise ExpandError(
-                "neither the declaration nor a Node has its address",
-                node=name,
-                hint="start salt-minion on its host, or declare the node",
-            )
+            hint = "start salt-minion on its host, or declare the node"
+            raise ExpandError("neither the declaration nor a Node has its address", hint=hint)
         node = infer_spec(node_obj, settings.key_directory)
     [target] = roster.build_ssh_targets([node], roster.build_settings(ctx.opts, settings))
     request = json.dumps({"lines": max_lines, "node": name})

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from metalk8s_expand.cluster.config.arguments import Names, is_glob
 from metalk8s_expand.cluster.config.settings import Settings
@@ -42,7 +42,7 @@ def preflight(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
 
 
 def check_ssh(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:
-    settings, selected = _select_hosts(ctx, ExpandRequest.parse(nodes, profiles), ctx.declaration())
+    settings, selected, _ = _select_hosts(ctx, ExpandRequest.parse(nodes, profiles))
     shared = roster.build_settings(ctx.opts, settings)
 
     def log_in(hosts: Sequence[NodeSpec]) -> dict[str, ssh.ReachableHostData | UnreachableError]:
@@ -69,8 +69,7 @@ def check_ssh(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
 
 
 def host_keys(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:
-    declaration, pillar_entries = ctx.read_raw_declaration()
-    settings, selected = _select_hosts(ctx, ExpandRequest.parse(nodes, profiles), declaration)
+    settings, selected, pillar_entries = _select_hosts(ctx, ExpandRequest.parse(nodes, profiles))
     scan = partial(scan_host, ctx.cluster, timeout=settings.ssh_timeout)
     scans, unreachable = _split(run_on_all(selected, scan, settings.ssh_parallel))
     hosts = describe_hosts(ctx.cluster, settings, scans, pillar_entries)
@@ -85,9 +84,10 @@ def host_keys(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
 
 
 def _select_hosts(
-    ctx: CommandContext, request: ExpandRequest, declared: Settings
-) -> tuple[Settings, Sequence[NodeSpec]]:
+    ctx: CommandContext, request: ExpandRequest
+) -> tuple[Settings, Sequence[NodeSpec], dict[str, Any]]:
     """Accept undeclared Nodes too, because a removal logs in to their hosts."""
+    declared, pillar_entries = ctx.read_raw_declaration()
     names = request.selection.nodes or ()
     if undeclared := [name for name in names if name not in declared.nodes and not is_glob(name)]:
         try:
@@ -97,7 +97,7 @@ def _select_hosts(
             # The names are reported as undeclared below. Declaring them works without the API.
             log.warning("cannot read the undeclared Nodes: %s", error)
     settings, selected = request.resolve(declared)
-    return settings, settings.select_nodes(selected)
+    return settings, settings.select_nodes(selected), pillar_entries
 
 
 def _split(

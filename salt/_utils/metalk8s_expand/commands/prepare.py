@@ -10,9 +10,8 @@ from metalk8s_expand.cluster.config.arguments import parse_all
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.snapshot import read_snapshot
 from metalk8s_expand.commands.context import CommandContext, Result
-from metalk8s_expand.commands.exclusive_run import RunScope
 from metalk8s_expand.commands.expand import Expand
-from metalk8s_expand.commands.lifecycle import Preview, perform
+from metalk8s_expand.commands.lifecycle import Preview, RunScope, perform
 from metalk8s_expand.operations.expansion.planning.plan import ExpansionPreview, Plan
 from metalk8s_expand.operations.expansion.planning.preview import serialize_plan
 from metalk8s_expand.operations.expansion.request import ExpandOptions, ExpandRequest

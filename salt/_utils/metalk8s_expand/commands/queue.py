@@ -13,27 +13,15 @@ from metalk8s_expand.operations.queue.store import submit_request
 from metalk8s_expand.operations.queue.worker import QueueWorker, render_requests
 
 
-def request(ctx: CommandContext, node: object, retry: bool = False) -> Result:
-    """Queue a request to add a node. Raises SettingsError unless the pillar declares the node.
-
-    ``retry=True`` resets the count of failed attempts if the node is already queued.
-    """
+def request(ctx: CommandContext, node: object, retry: object) -> Result:
     return submit_request(ctx.cluster.kube, ctx.settings, node, retry is True, ctx.clock)
 
 
 def work(ctx: CommandContext) -> Result:
-    """Add the queued nodes to the cluster, and return the report and the remaining requests.
-
-    A request that has failed before is skipped until its retry delay has passed, or for good once
-    it has used all its attempts.
-    """
-
-    def expand_nodes(names: Sequence[str], wait_s: float, select_plan: SelectPlan) -> Result:
+    def expand(names: Sequence[str], wait_s: float, select_plan: SelectPlan) -> Result:
         options = ExpandOptions(skip_failed=True, wait_s=wait_s)
         return run_and_report(ctx, Expand(ExpandRequest.parse(names), options, select_plan))
 
-    worker = QueueWorker(
-        ctx.cluster.kube, ctx.cluster.leases(), ctx.settings, expand_nodes, ctx.clock
-    )
-    result = worker.process()
+    kube, leases = ctx.cluster.kube, ctx.cluster.leases()
+    result = QueueWorker(kube, leases, ctx.settings, expand, ctx.clock).process()
     return ctx.render(lambda _: render_requests(result), result.as_dict())

@@ -11,8 +11,7 @@ from metalk8s_expand.cluster.config.arguments import NODES, parse_all, parse_sel
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.commands.context import CommandContext, Result
-from metalk8s_expand.commands.exclusive_run import RunScope
-from metalk8s_expand.commands.lifecycle import Preview, perform
+from metalk8s_expand.commands.lifecycle import Preview, RunScope, perform
 from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.operations.reboot.plan import NodeRebootPlan, RebootPlan, plan_reboots
 from metalk8s_expand.operations.reboot.request import RebootOptions, RebootRequest
@@ -39,21 +38,15 @@ def reboot_node(ctx: CommandContext, arguments: Mapping[str, Any]) -> Result:
         lambda: parse_options(RebootOptions, arguments),
     )
     if not selection.arguments():
-        raise SettingsError(
-            "no node is selected, and a reboot never defaults to all nodes",
-            code="invalid-argument",
-            hint=Hint(
-                "give names, a glob or profiles; to preview all nodes: ",
-                build_command("reboot_node", "*", dry_run=True),
-            ),
-        )
+        preview = build_command("reboot_node", "*", dry_run=True)
+        hint = Hint("give names, a glob or profiles; to preview all nodes: ", preview)
+        message = "no node is selected, and a reboot never defaults to all nodes"
+        raise SettingsError(message, code="invalid-argument", hint=hint)
     return perform(ctx, RebootNode(RebootRequest(selection, options)))
 
 
 @dataclass(frozen=True)
 class RebootNode:
-    """The ``Action`` that reboots nodes."""
-
     request: RebootRequest
 
     @property

@@ -19,14 +19,12 @@ from metalk8s_expand.runs.reports.loader import load_report
 from metalk8s_expand.runs.reports.render import render_report
 from metalk8s_expand.runs.reports.trace import build_trace
 
-LIST_RUNS_HINT = Hint("list the recent runs: ", build_command("status"))
 FORMATS = ("text", "html", "trace")
 
 
 def report(
     ctx: CommandContext, run: str | None, format_name: object = None, content: bool = False
 ) -> Result | str:
-    """Return the report of a run, by default the latest one."""
     arguments.validate_flags(content=content)
     report_format = scalars.find_word(format_name or "text", FORMATS)
     if report_format is None or (content and report_format != "html"):
@@ -50,28 +48,17 @@ def report(
 
 
 def _read_report(ctx: CommandContext, run: str | None) -> tuple[str, Result]:
-    """Return the ID and the stored report of the given run, or of the latest one."""
-    report_paths = storage.index_all(ctx.opts) if run else storage.index_latest(ctx.opts, 1)
+    paths = storage.index_all(ctx.opts) if run else storage.index_latest(ctx.opts, 1)
     # Salt's command line turns a run ID into an integer.
-    run_id = str(run) if run else next(reversed(report_paths), "")
-    if not report_paths and not run:
-        raise SettingsError(
-            "there is no report yet",
-            code="report-not-found",
-            hint="each command that changes the cluster saves a report on the master that runs it",
-        )
-    if run_id not in report_paths:
-        raise SettingsError(
-            f"there is no report {run_id!r}", code="report-not-found", hint=LIST_RUNS_HINT
-        )
-    path = report_paths[run_id]
-    data = cache.load_report(path)
+    run_id = str(run) if run else next(reversed(paths), "")
+    hint = Hint("list the recent runs: ", build_command("status"))
+    if run_id not in paths:
+        message = f"there is no report {run_id!r}" if run else "there is no report yet"
+        raise SettingsError(message, code="report-not-found", hint=hint)
+    data = cache.load_report(paths[run_id])
     if data is None:
-        raise ExpandError(
-            f"the report {path} cannot be read",
-            code="report-unreadable",
-            hint=Hint("choose another run; ", LIST_RUNS_HINT),
-        )
+        message = f"the report {paths[run_id]} cannot be read"
+        raise ExpandError(message, code="report-unreadable", hint=hint)
     if data.pop("process", None) is not None:
         data["progress"] = _read_progress(ctx, run_id)
     return run_id, data

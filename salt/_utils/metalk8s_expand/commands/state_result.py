@@ -1,80 +1,53 @@
-"""Convert the result of an expansion to the return value of a Salt state.
-
-A state calls the runner through Salt, so it only has the JSON form of that result.
-"""
+"""Convert the JSON result of ``expand`` or ``add_node`` to the return value of a Salt state."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
-from metalk8s_expand.commands.boundary import FailedStateResult, StateResult
+from metalk8s_expand.commands.boundary import StateResult, build_state
 from metalk8s_expand.operations.expansion.steps import EXPANSION_STEPS
 from metalk8s_expand.platform.console.text import render_text
 from metalk8s_expand.runs.reports.render import render_report
 
 # The other steps only run checks, so Salt should not report them as changes.
 CHANGING_STEPS = {step.name for step in EXPANSION_STEPS if step.changes}
-MAX_QUOTED_RESULT_LENGTH = 2000
+MAX_QUOTED_LENGTH = 2000
 
 
-def build_state_result(name: str, runner_result: object) -> StateResult:
-    """Convert what ``expand`` or ``add_node`` returned. Anything unexpected is a failure."""
-    if isinstance(runner_result, Mapping):
-        if "error" in runner_result and "nodes" not in runner_result:
-            error = runner_result["error"]
-            text = (
-                error.get("text") or error.get("message") if isinstance(error, Mapping) else error
-            )
-            return FailedStateResult(**_build_failure(name, str(text)), error=error)
-        if runner_result.get("dry_run"):
-            return _convert_preview(name, runner_result)
-        if "nodes" in runner_result:
-            return _convert_report(name, runner_result)
-    quoted = str(runner_result)[:MAX_QUOTED_RESULT_LENGTH]
-    return _build_failure(name, f"the runner returned no report: {quoted}")
+def build_state_result(name: str, returned: object) -> StateResult:
+    data: Mapping[str, Any] = returned if isinstance(returned, Mapping) else {}
+    if "error" in data and "nodes" not in data:
+        error = data["error"]
+        text = error.get("text") or error.get("message") if isinstance(error, Mapping) else error
+        return {**build_state(name, False, str(text)), "error": error}
+    if data.get("dry_run"):
+        if data["refusal"]:
+            return build_state(name, False, data["text"])
+        steps = {each["node"]: each["steps"] for each in (*data["control_plane"], *data["workers"])}
+        changes = _list_changes(steps.items(), data.get("pending_work"))
+        result = False if data["retcode"] else None if changes else True
+        return build_state(name, result, data["text"], changes)
+    if "nodes" in data:
+        is_ok = data.get("retcode") == 0
+        done = [(each["name"], each["steps"]) for each in data["nodes"]]
+        changes = _list_changes(done, data.get("planned_work") if is_ok else None)
+        return build_state(name, is_ok, render_text(render_report(data)), changes)
+    quoted = str(returned)[:MAX_QUOTED_LENGTH]
+    return build_state(name, False, f"the runner returned no report: {quoted}")
 
 
-def _build_failure(name: str, comment: str) -> StateResult:
-    return {"name": name, "result": False, "changes": {}, "comment": comment}
-
-
-def _convert_preview(name: str, plan: Mapping[str, Any]) -> StateResult:
-    comment = plan["text"]
-    if plan["refusal"]:
-        return _build_failure(name, comment)
+def _list_changes(
+    steps_by_node: Iterable[tuple[str, Any]], other_work: Mapping[str, list[str]] | None
+) -> dict[str, list[str]]:
     changes: dict[str, list[str]] = {}
-    for node in (*plan["control_plane"], *plan["workers"]):
-        for step in node["steps"]:
+    for node, steps in steps_by_node:
+        for step in steps:
             if step["name"] in CHANGING_STEPS:
-                changes.setdefault(node["node"], []).append(step["name"])
-    _add_pending_work(changes, plan.get("pending_work") or {})
-    result = None if changes else True
-    if plan["retcode"]:
-        result = False
-    return {"name": name, "result": result, "changes": changes, "comment": comment}
-
-
-def _add_pending_work(changes: dict[str, list[str]], work: Mapping[str, list[str]]) -> None:
-    for kind, names in work.items():
-        for node in names:
+                # A step may have made changes before it failed.
+                label = step["name"] if step.get("ok", True) else f"{step['name']}: failed"
+                changes.setdefault(node, []).append(label)
+    for kind, nodes in (other_work or {}).items():
+        for node in nodes:
             changes.setdefault(node, []).append(kind)
-
-
-def _convert_report(name: str, report: Mapping[str, Any]) -> StateResult:
-    changes: dict[str, list[str]] = {}
-    for node in report["nodes"]:
-        for step in node["steps"]:
-            if step["name"] not in CHANGING_STEPS:
-                continue
-            # A failed step is listed too, because it may have made changes before it failed.
-            label = step["name"] if step.get("ok", True) else f"{step['name']}: failed"
-            changes.setdefault(node["name"], []).append(label)
-    if report.get("retcode") == 0:
-        _add_pending_work(changes, report.get("planned_work") or {})
-    return {
-        "name": name,
-        "result": report.get("retcode") == 0,
-        "changes": changes,
-        "comment": render_text(render_report(report)),
-    }
+    return changes

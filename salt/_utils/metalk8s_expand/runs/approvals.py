@@ -71,10 +71,7 @@ def find_change(
     preview_command: Command,
     node: str | None = None,
 ) -> ConflictError | None:
-    """Return an error if ``digest`` is given, and does not approve the plan.
-
-    ``node`` is the plan's node, if it has only one.
-    """
+    """Return an error if ``digest`` is given, and does not approve the plan."""
     if digest is None or (current := _skip_spent(opts, plan.digest)).startswith(digest):
         return None
     if use := _find_use(opts, digest):

@@ -1,4 +1,4 @@
-"""The context of a run: one execution of a command that adds or removes nodes."""
+"""The context of a run: one execution of a command that changes the cluster."""
 
 from __future__ import annotations
 
@@ -45,8 +45,7 @@ class RunContext:
     journal: JournalWriter
     # Returns the signal or user that requested a stop, or an empty string if there is no request.
     stop_requested: Callable[[], str]
-    # Returns the command that repeats this run's request, with its nodes and options. Keyword
-    # arguments override options of that command, as in ``build_command(probe=False)``.
+    # Returns the command that repeats this run's request. Keywords override its options.
     build_command: Callable[..., Command]
     signal: SignalFlag = field(default_factory=SignalFlag)
     # The nodes on which a job of an earlier run is still running, with a description of that job.
@@ -54,9 +53,6 @@ class RunContext:
     busy: dict[str, str] = field(default_factory=dict)
     # The IDs of all jobs of earlier runs that may still be running.
     earlier_jobs: Collection[str] = ()
-    # Whether the run had to wait before it started, such as for the lock. If so, anything that was
-    # read before the wait may be stale.
-    waited: bool = False
     # Raises LockedError if an operation that does not take our lock, such as an upgrade, has begun.
     ensure_alone: Callable[[], None] = lambda: None
     # What all drains of the run share, whichever operation they belong to.
@@ -72,10 +68,7 @@ class RunContext:
         self.ensure_can_continue(f"the step {step}", is_change=step != StepName.VERIFY)
 
     def ensure_can_continue(self, next_action: str, is_change: bool = True) -> None:
-        """Raise an error if the lock is lost, a stop was requested, or the run is not alone.
-
-        ``next_action`` names what the run was about to do, for the message of the StoppedError.
-        """
+        """Raise an error if the lock is lost, a stop was requested, or the run is not alone."""
         self.lock.check()
         self.ensure_not_stopped(f"before {next_action}")
         if is_change:
@@ -98,10 +91,7 @@ class RunContext:
 
     @property
     def stoppable_clock(self) -> Clock:
-        """Like ``clock``, but it also raises StoppedError on a stop request.
-
-        Use it for waits between steps, where the run can safely stop.
-        """
+        """Like ``clock``, but it raises StoppedError on a stop request. Use it between steps."""
         return TickingClock(self.clock, self.ensure_not_stopped)
 
     @contextmanager
@@ -120,10 +110,7 @@ class RunContext:
             yield
 
     def take_etcd_snapshot(self, settings: Settings) -> SnapshotReport | None:
-        """Save an etcd snapshot, and return a description of it for the run's report.
-
-        Return None if snapshots are disabled or the cluster has no etcd yet. A signal aborts it.
-        """
+        """Return the report's entry, or None if snapshots are disabled or there is no etcd yet."""
         with self.keep_alive(interruptible=True):
             return etcd_snapshot.take_etcd_snapshot(
                 self.cluster, settings, self.progress.run, self.clock, self._report_snapshot

@@ -41,7 +41,8 @@ def find_down(kube: Kube, record: JournalRecord | None) -> UnfinishedByNode:
         node_obj = kube.node(name) if each.ending_boot_id and not each.is_done else None
         if node_obj and (owns_node(each, node_obj) or _may_be_stopping(kube, name, each, node_obj)):
             intent = record.get(name).removal
-            owners = select_open(record, {name: node_obj}, [intent.new]) if intent else {}
+            own = replace(record, nodes={name: record.get(name)})
+            owners = select_open(own, {name: node_obj}, [intent.new]) if intent else {}
             down[name] = owners.get(name) or UnfinishedReboot(name, each, node_obj)
     return down
 

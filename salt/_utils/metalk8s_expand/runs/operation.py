@@ -1,4 +1,4 @@
-"""Run each node's steps and collect the results, both when adding and when removing nodes."""
+"""Run each node's steps and collect the results for the report."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Se
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.platform import tracebacks
@@ -29,6 +29,8 @@ from metalk8s_expand.runs.steps import Step, StepName, StepOutcome
 
 log = logging.getLogger(__name__)
 
+T = TypeVar("T")
+
 MASTER_LOG = "/var/log/salt/master on the master"
 STOPPED_NOTE = "the run was stopped, so its final checks were skipped"
 
@@ -43,15 +45,10 @@ def build_node_error(node: str, error: Exception) -> ExpandError:
 
 @dataclass
 class Operation:
-    """Runs the steps that add or remove nodes, and collects their results for the final report."""
-
     run: RunContext
     settings: Settings
-    # The finished steps, by node.
     steps: dict[str, list[StepResult]] = field(default_factory=dict)
-    # The error of each failed node.
     errors: dict[str, ExpandError] = field(default_factory=dict)
-    # The reason for each skipped node.
     skipped: dict[str, Text] = field(default_factory=dict)
     # The changes that were rolled back on each failed node.
     rolled_back: dict[str, list[Text]] = field(default_factory=dict)
@@ -90,10 +87,7 @@ class Operation:
 
     @contextmanager
     def attempt(self, what: str) -> Iterator[None]:
-        """Like ``require``, but a failure only adds a note to the report.
-
-        This is for work whose failure leaves nothing undone, such as collecting details.
-        """
+        """Like ``require``, but for work whose failure leaves nothing undone: it adds a note."""
         try:
             yield
         except Exception as error:
@@ -113,7 +107,10 @@ class Operation:
         """
         try:
             for step in steps:
-                if not is_planned(step.name) and not (yield from _is_needed_now(step, args)):
+                is_needed = is_planned(step.name)
+                if not is_needed and step.is_needed_now:
+                    is_needed = yield from _finish(step.is_needed_now(*args))
+                if not is_needed:
                     continue
                 self.run.ensure_step_can_start(step.name)
                 assert step.run is not None, "host checks run before the steps of a node"
@@ -122,27 +119,16 @@ class Operation:
             self.errors[node] = build_node_error(node, error)
 
     def _run_step(self, node: str, definition: Step, work: Callable[[], StepOutcome]) -> Task[None]:
-        """Run one step of a node by calling ``work``, and add its result to ``self.steps``.
-
-        Its start is recorded in the journal. Its start and end are sent on Salt's event bus, and
-        printed if ``output.lines`` has a line for them. An exception from ``work`` is re-raised.
-        """
-        step = definition.name.value
-        clock = self.run.clock
-        progress = self.run.progress
-        started_at = clock.now()
-        started_monotonic = clock.monotonic()
+        """Record the step in the journal, on the terminal, as events and for the report."""
+        step, clock, progress = definition.name.value, self.run.clock, self.run.progress
+        started_at, started_monotonic = clock.now(), clock.monotonic()
         self._start_times.setdefault(node, started_monotonic)
         if message := lines.START_MESSAGES.get(step):
             progress(node, step, message, is_step_boundary=True)
         progress.step(node, step, StepState.STARTED)
         try:
             self.run.journal.step_started(node, step)
-            outcome = work()
-            if isinstance(outcome, Generator):
-                detail = yield from outcome
-            else:
-                detail = outcome
+            detail = (yield from _finish(work())) or ""
         except Exception as error:
             elapsed = clock.monotonic() - started_monotonic
             self.record(node, StepResult(step, started_at, elapsed, ok=False))
@@ -151,10 +137,8 @@ class Operation:
             raise
 
         elapsed = clock.monotonic() - started_monotonic
-        self.record(node, StepResult(step, started_at, elapsed, ok=True, detail=detail or ""))
-        if detail:
-            log.debug("node %s: result of %s: %r", node, step, detail)
-        if message := lines.describe_success(step, detail or "", elapsed):
+        self.record(node, StepResult(step, started_at, elapsed, ok=True, detail=detail))
+        if message := lines.describe_success(step, detail, elapsed):
             progress(node, step, message)
         progress.step(node, step, StepState.DONE, elapsed, self.jobs.get((node, step)))
 
@@ -166,11 +150,9 @@ class Operation:
         self.run.progress(node, "", message, is_step_boundary=True)
 
     def record(self, node: str, step: StepResult) -> None:
-        """Add a finished step to a node's results."""
         self.steps.setdefault(node, []).append(step)
 
     def build_node_report(self, name: str) -> NodeReport:
-        """Build the report of one node."""
         error = self.errors.get(name)
         return NodeReport(
             name=name,
@@ -183,7 +165,6 @@ class Operation:
         )
 
     def _serialize_error(self, name: str, error: ExpandError) -> ErrorData:
-        """Report an error with its node, the job of the failed step, and where to find the logs."""
         failed = [step.name for step in self.steps.get(name, ()) if not step.ok]
         job = self.jobs.get((name, failed[-1])) if failed else None
         # The ``logs`` command saves the operator from searching the logs on the node.
@@ -191,16 +172,11 @@ class Operation:
         return error.as_dict(name, job, logs)
 
     def build_report(self, nodes: Sequence[NodeReport], stopped: bool = False) -> Report:
-        """Build the report of the run from the reports of its nodes.
-
-        ``stopped`` means that the operator ended the run early, which never counts as a success.
-        """
+        """``stopped`` means that the operator ended the run early, which is never a success."""
         notes = list(self.notes)
         if stopped:
             notes.append(Notice("run-stopped", STOPPED_NOTE))
-        for node in nodes:
-            if node.skipped:
-                notes.append(build_skip_note(node.name, node.skipped))
+        notes += [build_skip_note(node.name, node.skipped) for node in nodes if node.skipped]
         notes += self.problems
 
         retcode = _choose_exit_code(nodes)
@@ -227,20 +203,12 @@ class Operation:
         )
 
 
-def _is_needed_now(step: Step, args: Sequence[object]) -> Task[bool]:
-    if step.is_needed_now is None:
-        return False
-    outcome = step.is_needed_now(*args)
-    is_needed = (yield from outcome) if isinstance(outcome, Generator) else outcome
-    if is_needed:
-        log.debug("adding the step %s: it has become necessary since planning", step.name)
-    return is_needed
+def _finish(outcome: Task[T] | T) -> Task[T]:
+    """Only a function that waits is a generator."""
+    return (yield from outcome) if isinstance(outcome, Generator) else outcome
 
 
 def _choose_exit_code(nodes: Sequence[NodeReport]) -> int:
     """Return the exit code of the first failed node, or else that of a stopped one, or else 0."""
     retcodes = [int(node.error["retcode"]) for node in nodes if node.error]
-    for retcode in retcodes:
-        if retcode != StoppedError.retcode:
-            return retcode
-    return retcodes[0] if retcodes else 0
+    return min(retcodes, key=lambda retcode: retcode == StoppedError.retcode, default=0)

@@ -20,6 +20,7 @@ from typing import Any, TypeVar
 from metalk8s_expand.cluster.config.arguments import (
     parse_all,
     parse_seconds,
+    reject_arguments,
     split_names,
     validate_flags,
 )
@@ -43,17 +44,14 @@ def parse_flag(name: str, value: object) -> bool:
 
 
 def parse_digest(name: str, value: object) -> str:
-    """Return a plan's digest or a prefix of it. Raises SettingsError for anything else."""
     digest = str(value)
     if isinstance(value, bool) or not _DIGEST_PATTERN.fullmatch(digest):
         hint = (
             f"copy at least the first {MIN_DIGEST_LENGTH} characters of the digest, in quotes, from"
             " the plan that the same command returns with dry_run=True"
         )
-        raise SettingsError(
-            INVALID_ARGUMENTS_MESSAGE,
-            problems=[InvalidField(name, value, "is not the digest of a plan", hint)],
-        )
+        problem = InvalidField(name, value, "is not the digest of a plan", hint)
+        raise SettingsError(INVALID_ARGUMENTS_MESSAGE, problems=[problem])
     return digest
 
 
@@ -71,8 +69,7 @@ def parse_losses(name: str, value: object) -> str:
     if isinstance(value, bool):
         problems.append(InvalidField(name, value, "is not a flag", f"write {syntax}"))
     patterns = () if problems else split_names(name, value, syntax, problems) or ()
-    if problems:
-        raise SettingsError(INVALID_ARGUMENTS_MESSAGE, code="invalid-argument", problems=problems)
+    reject_arguments(problems)
     return ",".join(patterns)
 
 
@@ -89,14 +86,10 @@ def option(default: T, parse: OptionParser = parse_flag, *, is_suggested: bool =
 
 @dataclass(frozen=True, kw_only=True)
 class RunOptions:
-    """The options of every command that changes the cluster."""
-
     # How long to wait for the lock.
     wait_s: float = option(0.0, parse_seconds)
-    # Show the plan, but change nothing.
     dry_run: bool = option(False, is_suggested=False)
-    # Show the plan and prompt the operator before starting. An operator who asked for a prompt
-    # expects one from a suggested command, too.
+    # An operator who asked for a prompt expects one from a suggested command, too.
     confirm: bool = False
     # Run only the plan whose digest starts with this. A suggested command must not do more, either.
     plan: str | None = option(None, parse_digest)
@@ -108,10 +101,7 @@ class RunOptions:
 
 
 def parse_options(declaration: Callable[..., T], arguments: Mapping[str, object]) -> T:
-    """Build options from those of a runner function's arguments that the dataclass declares.
-
-    Raises one SettingsError that lists all mistakes.
-    """
+    """Take the arguments that the dataclass declares. One SettingsError lists all mistakes."""
     declared = _list_fields(declaration)
     values = parse_all(*(partial(_parse_field, entry, arguments) for entry in declared))
     return declaration(**{entry.name: value for entry, value in zip(declared, values, strict=True)})

@@ -11,18 +11,12 @@ from __future__ import annotations
 import logging
 import shlex
 from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from metalk8s_expand.cluster.nodes import roles
-from metalk8s_expand.platform.clock import (
-    Pending,
-    Task,
-    Wait,
-    call_while_waiting,
-    poll,
-    poll_until,
-    run_task,
-)
+from metalk8s_expand.platform import clock
+from metalk8s_expand.platform.clock import Pending, Task, Wait
 from metalk8s_expand.platform.errors import LockedError
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import get_name
@@ -40,7 +34,6 @@ MINION_POLL_INTERVAL_S = 5.0
 # How long an unresponsive minion is presumed busy. If the master was killed too, minions reconnect
 # within about ten seconds (recon_max), and learn of its new session key only from its next message.
 RECONNECT_TIMEOUT_S = 30.0
-# How long a query waits for minions to respond.
 QUERY_TIMEOUT_S = 20.0
 KILL_TIMEOUT_S = 30.0
 # A minion's response is untrusted, so its size is limited.
@@ -72,11 +65,7 @@ class JobWatch:
         self.jobs: dict[str, dict[str, str]] = {}
 
     def query(self, nodes: Collection[str]) -> dict[str, dict[str, str]]:
-        """Return descriptions of the state jobs running on these nodes, by node and job ID.
-
-        A host without an accepted minion key cannot be running a job from this master. Raises
-        UnreachableError if no master can send the query.
-        """
+        """Return the state jobs by node and job ID. Without an accepted key, a host has none."""
         minions = self._run.cluster.minions()
         self.unresponsive = set(nodes)
         with self._run.keep_alive():
@@ -91,10 +80,6 @@ class JobWatch:
         return self.jobs
 
     def list_possibly_busy(self) -> list[str]:
-        """Return the minions that did not respond to the last query and may be running a job.
-
-        A minion is no longer listed once it has been unresponsive for ``RECONNECT_TIMEOUT_S``.
-        """
         cutoff = self._run.clock.monotonic() - RECONNECT_TIMEOUT_S
         last = self._last_response_at
         return sorted(
@@ -119,7 +104,7 @@ def wait_for_jobs(
     ``while_waiting`` is called twice a second.
     """
     task = _poll_jobs(run, timeout, selected_nodes, skip_busy_nodes)
-    return run_task(call_while_waiting(task, lambda: while_waiting(run)), run.clock)
+    return clock.run_task(clock.call_while_waiting(task, lambda: while_waiting(run)), run.clock)
 
 
 def _poll_jobs(
@@ -129,38 +114,27 @@ def _poll_jobs(
     deadline = run.clock.monotonic() + timeout
     nodes_by_job = {step.job: node for node, step in steps.items() if step.job}
     nodes = set(steps).intersection(selected_nodes)
-    log.debug("checking for jobs of earlier runs on the master and on %d nodes", len(nodes))
-
-    busy = yield from _wait_until_idle(
-        run,
-        lambda: _list_orchestrations(run, nodes_by_job, nodes),
+    wait_until_idle = partial(_wait_until_idle, run, skip_busy_nodes)
+    busy = yield from wait_until_idle(
+        partial(_list_orchestrations, run, nodes_by_job, nodes),
         lambda: Hint(f"{_WAIT_HINT}; if an orchestration is stuck, ", running_jobs.KILL_HINT),
         ORCHESTRATION_POLL_INTERVAL_S,
         deadline,
-        skip_busy_nodes,
     )
-    remaining_nodes = nodes.difference(busy)
-    if remaining_nodes:
+    if others := nodes.difference(busy):
         watch = JobWatch(run)
         # However short the timeout is, give unresponsive minions time to reconnect.
         deadline = max(deadline, run.clock.monotonic() + RECONNECT_TIMEOUT_S)
-        busy |= yield from _wait_until_idle(
-            run,
-            lambda: _list_state_jobs(watch, remaining_nodes),
-            lambda: _build_state_job_hint(watch),
-            MINION_POLL_INTERVAL_S,
-            deadline,
-            skip_busy_nodes,
-        )
+        list_jobs, advise = partial(_list_state_jobs, watch, others), partial(_advise, watch)
+        busy |= yield from wait_until_idle(list_jobs, advise, MINION_POLL_INTERVAL_S, deadline)
     return busy
 
 
 def select_etcd_nodes(kube: Kube, record: JournalRecord, names: Collection[str]) -> list[str]:
-    """Return the nodes among ``names`` that have the etcd role, and so may change etcd's members.
+    """Return the nodes whose jobs may change etcd's members.
 
-    The Node object is created before any Salt job starts on a node, so its role labels are reliable
-    even if the deployment was interrupted. A node with a learner in the journal counts too,
-    because its Node may have been deleted.
+    A Node has its role labels before any job starts on it. A node with a learner in the journal
+    counts too, because its Node may have been deleted.
     """
     if not names:
         return []
@@ -170,11 +144,9 @@ def select_etcd_nodes(kube: Kube, record: JournalRecord, names: Collection[str])
 
 
 def find_membership_conflict(run: RunContext, node: str) -> LockedError | None:
-    """Return an error if an earlier run's Salt job may still be adding another node to etcd.
+    """Return an error if an earlier run's job may still be adding another node to etcd.
 
-    Jobs on ``node`` itself are ignored. Return None if there is no conflict. Two membership changes
-    must never overlap, because the check that a change preserves etcd's quorum is valid only for
-    the members that existed when it ran.
+    The check that a change preserves the quorum only holds for the members that it has seen.
     """
     other_nodes = select_etcd_nodes(run.cluster.kube, run.journal.record, run.busy.keys() - {node})
     if not other_nodes:
@@ -195,11 +167,9 @@ def find_membership_conflict(run: RunContext, node: str) -> LockedError | None:
 
 
 def kill_jobs(run: RunContext, node: str) -> Notice:
-    """Kill the orchestration and the state jobs that an earlier run left running for a node.
+    """Kill an earlier run's jobs for a node that is to be removed, and return a note.
 
-    This precedes the node's removal. Raises LockedError if the orchestration survives. A state job
-    that survives is terminated along with its minion when the removal uninstalls the host's
-    software. Return a note for the report.
+    Raises LockedError if the orchestration survives. A state job that does ends with the wipe.
     """
     step = run.journal.record.get(node).step
     run.lock.check()
@@ -234,34 +204,25 @@ def kill_orchestration(run: RunContext, node: str, job_id: str) -> None:
         error=LockedError,
         code="earlier-job-running",
     )
-    poll_until(wait, kill_processes, run.clock)
+    clock.poll_until(wait, kill_processes, run.clock)
 
 
 def _list_orchestrations(
     run: RunContext, nodes_by_job: Mapping[str, str], nodes: Collection[str]
 ) -> JobsByNode:
-    """Describe, by node, the orchestrations that this extension has running on this master.
-
-    ``nodes_by_job`` maps the IDs of known jobs to the nodes that they work on. The result has the
-    orchestrations for ``nodes`` and, under the key ``UNKNOWN_NODE``, those whose job ID is not in
-    ``nodes_by_job``.
-    """
+    """Describe this extension's orchestrations for ``nodes``, and those of ``UNKNOWN_NODE``."""
     jobs: dict[str, list[str]] = {}
     for runner in running_jobs.list_runners(run.cluster.opts):
-        matching_nodes = [node for job_id, node in nodes_by_job.items() if runner.runs_job(job_id)]
-        if not matching_nodes and not runner.is_ours:
-            continue
-        node = matching_nodes[0] if matching_nodes else UNKNOWN_NODE
-        if node == UNKNOWN_NODE or node in nodes:
-            description = f"an orchestration, process {runner.pid} on this master"
-            if runner.job:
-                description += f", job {runner.job}"
+        matches = (node for job_id, node in nodes_by_job.items() if runner.runs_job(job_id))
+        node = next(matches, UNKNOWN_NODE)
+        if node in nodes or (node == UNKNOWN_NODE and runner.is_ours):
+            job = f", job {runner.job}" if runner.job else ""
+            description = f"an orchestration, process {runner.pid} on this master{job}"
             jobs.setdefault(node, []).append(description)
     return jobs
 
 
 def _list_state_jobs(watch: JobWatch, nodes: Collection[str]) -> JobsByNode:
-    """List the state jobs on these nodes, counting a recently unresponsive minion as busy."""
     jobs = {node: list(node_jobs.values()) for node, node_jobs in watch.query(nodes).items()}
     for node in watch.list_possibly_busy():
         jobs[node] = [f"possibly a job on {node}, whose minion does not respond"]
@@ -270,18 +231,12 @@ def _list_state_jobs(watch: JobWatch, nodes: Collection[str]) -> JobsByNode:
 
 def _wait_until_idle(
     run: RunContext,
+    skip_busy_nodes: bool,
     list_jobs: Callable[[], JobsByNode],
     build_hint: Callable[[], Hint],
     interval: float,
     deadline: float,
-    skip_busy_nodes: bool,
 ) -> Task[dict[str, str]]:
-    """Poll ``list_jobs`` until it reports no running Salt jobs, and then return an empty dict.
-
-    If jobs remain at ``deadline``, raise LockedError with the hint from ``build_hint``. With
-    ``skip_busy_nodes``, return their descriptions by node instead, provided that the node of every
-    job is known.
-    """
     announced_jobs: JobsByNode = {}
 
     def check_jobs() -> dict[str, str] | Pending:
@@ -309,11 +264,10 @@ def _wait_until_idle(
 
     timeout = max(0.0, deadline - run.clock.monotonic())
     wait = Wait("jobs of an earlier run", timeout, interval=interval)
-    return (yield from poll(wait, check_jobs, run.clock))
+    return (yield from clock.poll(wait, check_jobs, run.clock))
 
 
-def _build_state_job_hint(watch: JobWatch) -> Hint:
-    """Return what to do about state jobs that outlast the wait, with a command for the first."""
+def _advise(watch: JobWatch) -> Hint:
     for node, jobs in watch.jobs.items():
         job_id = sanitize(next(iter(jobs)), MAX_DESCRIPTION_LENGTH)
         command = Command(shlex.join(["salt", node, "saltutil.kill_job", job_id]))
@@ -329,17 +283,12 @@ def _build_state_job_hint(watch: JobWatch) -> Hint:
 
 
 def _parse_state_jobs(node: str, response: object) -> dict[str, str]:
-    """Return descriptions of the state jobs in a response to ``saltutil.running``, by job ID."""
     # A minion may respond with an error message instead of a list.
-    if not isinstance(response, list):
-        return {}
-    jobs = {}
-    for job in response:
-        if isinstance(job, Mapping) and str(job.get("fun", "")).startswith("state."):
-            jobs[str(job.get("jid"))] = _describe_state_job(node, job)
-            if len(jobs) == MAX_JOBS_PER_NODE:
-                break
-    return jobs
+    entries = response if isinstance(response, list) else []
+    jobs = [
+        j for j in entries if isinstance(j, Mapping) and str(j.get("fun", "")).startswith("state.")
+    ]
+    return {str(job.get("jid")): _describe_state_job(node, job) for job in jobs[:MAX_JOBS_PER_NODE]}
 
 
 def _describe_state_job(node: str, job: Mapping[str, Any]) -> str:

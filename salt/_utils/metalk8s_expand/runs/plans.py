@@ -21,7 +21,6 @@ from metalk8s_expand.cluster.workloads.loss_rules import Loss, find_unapproved
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.messages import Hint, Notice, to_notice
 
-# How many characters of a digest the terminal shows.
 SHORT_DIGEST_LENGTH = 12
 # Kinds of work in the ``pending_work`` of both plans.
 UPDATE_PROXIES = "update-api-proxy"
@@ -85,8 +84,6 @@ class Decision:
 
 
 class BasePlan(ABC):
-    """The plan of any command that changes the cluster."""
-
     # Names the stored plans, so that a command never loads another command's.
     kind: ClassVar[str]
 
@@ -186,7 +183,6 @@ def format_value(value: object) -> str:
 
 
 def compute_digest(content: Mapping[str, Any]) -> str:
-    """Return the SHA-256 of a plan's content, independent of the order of its keys."""
     canonical_json = json.dumps(content, sort_keys=True, separators=(",", ":"))
     return hashlib.sha256(canonical_json.encode()).hexdigest()
 
@@ -207,7 +203,6 @@ def build_rejection(
     problems: Sequence[Notice],
     hint: Hint | None = None,
 ) -> ExpandError:
-    """Build the error of a refused plan, for both the run and its preview."""
     return error_class(
         "the plan is refused, so nothing was started",
         code="plan-rejected",

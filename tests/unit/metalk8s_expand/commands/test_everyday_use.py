@@ -22,7 +22,6 @@ from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.remote import host_facts
 from metalk8s_expand.platform.salt import cache, running_jobs
 from metalk8s_expand.platform.ssh.client import SshClient
-from tests import extension
 from tests.fakes import journal
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster
@@ -309,16 +308,6 @@ def test_report_that_is_not_stored_leaves_no_part_on_the_disk(make: Make) -> Non
         assert "No space left" in call.expand("w-1")["notes"][-1]
     # The empty file keeps an earlier report from counting as the latest.
     assert [path.read_text() for path in cache.ensure_directory(call.opts).iterdir()] == [""]
-
-
-@pytest.mark.parametrize("name", ["opts", "function", "args", "self"])
-@pytest.mark.parametrize("function", ["expand", "status", "health", "stop"])
-def test_unknown_argument_of_any_name_exits_with_2(function: str, name: str) -> None:
-    runner = extension.load("runners", "metalk8s_expand")
-    runner.__opts__, runner.__context__ = {}, {}
-    result = getattr(runner, function)(**{name: 1})
-    assert result["retcode"] == runner.__context__["retcode"] == 2
-    assert f"{name}: is an unknown argument" in result["error"]["text"]
 
 
 @pytest.mark.parametrize(

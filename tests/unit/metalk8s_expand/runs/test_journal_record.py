@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import json
+import random
 from dataclasses import replace
 
+import mock
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from metalk8s_expand.runs.journal import record as journal_record
+from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import JournalRecord, StepInProgress
 from metalk8s_expand.runs.output.lines import LogLine, NodeUpdate
 from tests.fakes.journal import writer
@@ -34,7 +37,10 @@ def start_journal():
 def test_journal_survives_serialization() -> None:
     journal = start_journal()
     journal.close("failed")
-    assert journal_record.parse(journal_record.serialize(journal.record)) == journal.record
+    assert (
+        journal_record.parse(journal_record.Serializer().serialize(journal.record))
+        == journal.record
+    )
 
 
 def test_every_fact_about_a_node_is_stored() -> None:
@@ -66,7 +72,7 @@ def test_every_fact_about_a_node_is_stored() -> None:
     record = replace(EMPTY, nodes={"w-1": node})
 
     assert all(getattr(node, name) != each for name, each in vars(journal_record.NO_FACTS).items())
-    assert journal_record.parse(journal_record.serialize(record)) == record
+    assert journal_record.parse(journal_record.Serializer().serialize(record)) == record
 
 
 @given(st.text() | st.dictionaries(st.text(), st.integers()).map(str))
@@ -86,7 +92,9 @@ def test_oversized_number_is_rejected() -> None:
     """As a float the number passes sanitizing, but as an int it would not be read back."""
     assert (
         journal_record.parse(
-            json.dumps({**json.loads(journal_record.serialize(FULL)), "epoch": 2.0**63})
+            json.dumps(
+                {**json.loads(journal_record.Serializer().serialize(FULL)), "epoch": 2.0**63}
+            )
         )
         is None
     )
@@ -95,13 +103,13 @@ def test_oversized_number_is_rejected() -> None:
 @given(st.data())
 def test_record_with_arbitrary_value_is_rejected_or_usable(data: st.DataObject) -> None:
     """``status`` reads what any administrator may have edited."""
-    fields = json.loads(journal_record.serialize(FULL))
+    fields = json.loads(journal_record.Serializer().serialize(FULL))
     target = data.draw(st.sampled_from([fields, fields["nodes"], fields["nodes"]["w-1"]]))
     target[data.draw(st.sampled_from(sorted(target)) | st.text())] = data.draw(ANY_JSON)
     record = journal_record.parse(json.dumps(fields))
     if record is None:
         return
-    assert journal_record.parse(journal_record.serialize(record)) == record
+    assert journal_record.parse(journal_record.Serializer().serialize(record)) == record
     assert set(record.current_steps) <= set(record.steps)
     assert all(isinstance(job, str) for job in record.jobs)
     assert len(record.get_lines_after(0)) <= len(record.lines)
@@ -155,7 +163,7 @@ def test_unfinished_deployment_outlives_the_runs_after_it() -> None:
 def test_record_of_older_release_names_its_failures_and_its_deployments() -> None:
     journal = start_journal()
     journal.step_started("w-3", "verify")
-    stored = json.loads(journal_record.serialize(journal.record))
+    stored = json.loads(journal_record.Serializer().serialize(journal.record))
     del stored["unfinished"]
     record = journal_record.parse(json.dumps(stored))
     assert record is not None
@@ -163,14 +171,14 @@ def test_record_of_older_release_names_its_failures_and_its_deployments() -> Non
 
 
 def test_lines_are_stored_as_text_for_older_releases() -> None:
-    stored = json.loads(journal_record.serialize(FULL))
+    stored = json.loads(journal_record.Serializer().serialize(FULL))
 
     assert stored["lines"] == [LINE.text]
     assert stored["told"] == 1
 
 
 def test_lines_of_older_release_load_as_plain_text() -> None:
-    stored = json.loads(journal_record.serialize(EMPTY))
+    stored = json.loads(journal_record.Serializer().serialize(EMPTY))
     del stored["line_updates"]
     stored["lines"] = [
         "[   0.1 s] w-1              deploy: started",
@@ -231,8 +239,69 @@ def test_record_of_any_run_fits_in_config_map() -> None:
     with journal.batch_writes():
         for number in range(3_000):
             journal.node_finished(f"worker-{number}", "\u00e9" * 1000)
-    stored = journal_record.serialize(journal.record)
+    stored = journal_record.Serializer().serialize(journal.record)
     assert len(stored) < 1_000_000
     record = journal_record.parse(stored)
     assert record is not None
     assert len(record.collect(lambda node: node.failure)) == 3_000
+
+
+def test_write_encodes_only_the_nodes_that_have_changed() -> None:
+    def count_encodings(node_count: int) -> int:
+        journal = writer(FakeKube())
+        for number in range(node_count):
+            journal.update(
+                f"w-{number}", reboot=journal_record.RebootRecord(("request",), 1.0, "uid", "")
+            )
+        journal.save()
+        with mock.patch.object(journal_record, "_dump", wraps=journal_record._dump) as dump:
+            journal.step_started("w-1", "drain")
+        return sum(len(journal_record._dump(*call.args)) for call in dump.call_args_list)
+
+    assert count_encodings(500) == count_encodings(50)
+
+
+def test_each_write_stores_all_changes_since_the_last_one() -> None:
+    kube, chance = FakeKube(), random.Random(1)
+    journal = writer(kube)
+    facts = {"is_created": [True, False], "unfinished": ["", "1", None], "deferred": [(), ("dns",)]}
+    for _ in range(200):
+        for fact in chance.choices(list(facts), k=3):
+            journal.update(chance.choice(["a", '"b', "c"]), **{fact: chance.choice(facts[fact])})
+        journal.save()
+        assert read_journal(kube) == journal.record
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("operation", ["expansion", "removal"])
+def test_facts_of_the_largest_request_fit_and_are_all_kept(operation: str) -> None:
+    chance = random.Random(1)
+    consent = {"accept_loss": ",".join(f"shop/cache-{number}:data" for number in range(95))}
+
+    def build_node(is_active: bool) -> journal_record.NodeRecord:
+        step = StepInProgress("deploy", chance.random(), "1" * 20) if is_active else None
+        token = chance.randbytes(16).hex()
+        if operation == "removal":
+            intent = journal_record.RemovalIntent("", consent, token, "1")
+            return journal_record.NodeRecord(step, removal=intent, unwiped="192.0.2.1")
+        redeployment = journal_record.Redeployment(token[:12], 1e9 * chance.random(), "a" * 12)
+        return journal_record.NodeRecord(
+            step, is_joining=True, deferred=("restart-coredns",), redeployment=redeployment
+        )
+
+    nodes = {
+        f"worker-{number}.rack-{number // 40}.storage.example.com": build_node(number < 100)
+        for number in range(500 if operation == "removal" else 5000)
+    }
+    record = replace(EMPTY, nodes=nodes)
+
+    stored = journal_record.Serializer().serialize(record)
+
+    assert journal_record.COMPRESSED_KEY in json.loads(stored)
+    assert len(stored) <= journal_record.MAX_BYTES
+    assert journal_record.parse(stored) == record
+
+
+@pytest.mark.parametrize("content", ["AAAA", "not Base64", 7, None])
+def test_damaged_compression_is_no_journal(content: object) -> None:
+    assert journal_record.parse(json.dumps({"compressed": content})) is None

@@ -1,7 +1,5 @@
 """Define the queued requests to add nodes, how they are stored, and when they are retried.
 
-A Salt event creates a request, and the worker (the runner function ``work``) processes it.
-
 An event can only request a node that the pillar declares; none of its other data is stored. Each
 request is one ConfigMap entry under the node's name, so duplicate events collapse into one
 request. It stays in the queue until the node has joined the cluster.
@@ -48,7 +46,6 @@ class Request:
     node: str
     # When the request arrived, in seconds since the epoch.
     since: float
-    # How many attempts have been started.
     attempts: int = 0
     # When the last attempt started, or 0.
     last: float = 0.0
@@ -57,23 +54,19 @@ class Request:
 
     @property
     def is_parked(self) -> bool:
-        """Whether the request has used all its attempts, and waits for an operator to retry it."""
         return self.attempts >= MAX_ATTEMPTS
 
     @property
     def due_at(self) -> float:
-        """The earliest time for the next attempt to add the node, in seconds since the epoch."""
         if not self.attempts:
             return self.since
         backoff_s: float = INITIAL_BACKOFF_S * 2 ** (self.attempts - 1)
         return self.last + backoff_s
 
     def is_due(self, now: float) -> bool:
-        """Return whether the request is new, or its retry delay has passed."""
-        if self.is_parked:
-            return False
         was_clock_set_back = now < self.last
-        return self.attempts == 0 or now >= self.due_at or was_clock_set_back
+        is_time = self.attempts == 0 or now >= self.due_at or was_clock_set_back
+        return is_time and not self.is_parked
 
     def start_attempt(self, now: float) -> Request:
         """The copy is stored before the node is deployed, so that a crash counts as an attempt."""
@@ -87,14 +80,8 @@ class Request:
         return replace(self, error=_shorten_error(error))
 
     def as_dict(self) -> dict[str, object]:
-        return {
-            "node": self.node,
-            "since": self.since,
-            "attempts": self.attempts,
-            "last": self.last or None,
-            "error": self.error or None,
-            "parked": self.is_parked,
-        }
+        optional = {"last": self.last or None, "error": self.error or None}
+        return {**asdict(self), **optional, "parked": self.is_parked}
 
 
 def parse_node_name(value: object) -> str:

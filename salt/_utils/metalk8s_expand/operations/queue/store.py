@@ -2,22 +2,13 @@
 
 from __future__ import annotations
 
-import logging
 import random
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 from metalk8s_expand.cluster.config.settings import Settings
-from metalk8s_expand.operations.queue.rules import (
-    CONFIG_MAP_NAME,
-    NAMESPACE,
-    Request,
-    add_request,
-    build_rejection,
-    parse_node_name,
-    parse_request,
-    serialize_requests,
-)
+from metalk8s_expand.operations.queue import rules
+from metalk8s_expand.operations.queue.rules import CONFIG_MAP_NAME, NAMESPACE, Request
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.kubernetes.client import (
     Kube,
@@ -26,9 +17,6 @@ from metalk8s_expand.platform.kubernetes.client import (
     store_config_map,
 )
 
-log = logging.getLogger(__name__)
-
-# Requests by node name.
 Requests = Mapping[str, Request]
 
 # Writes are retried because API servers restart during an expansion. A longer timeout would tie up
@@ -56,10 +44,8 @@ def change_requests(
         before = _parse_config_map(config_map)
         after = dict(update(before))
         if after != before:
-            log.debug("writing the queue: %d requests, previously %d", len(after), len(before))
-            store_config_map(
-                kube, NAMESPACE, CONFIG_MAP_NAME, serialize_requests(after), config_map
-            )
+            data = rules.serialize_requests(after)
+            store_config_map(kube, NAMESPACE, CONFIG_MAP_NAME, data, config_map)
         return after
 
     return retry_on_conflict(attempt, TimeLimit(WRITE_TIMEOUT_S, clock, _choose_retry_delay))
@@ -72,20 +58,19 @@ def store_request(kube: Kube, node: str, retry: bool = False, *, clock: Clock) -
     def update(requests: Requests) -> Requests:
         nonlocal before
         before = requests
-        return add_request(requests, node, clock.now(), retry)
+        return rules.add_request(requests, node, clock.now(), retry)
 
-    after = change_requests(kube, update, clock)
-    return after != before
+    return change_requests(kube, update, clock) != before
 
 
 def submit_request(
     kube: Kube, load_settings: Callable[[], Settings], node: object, retry: bool, clock: Clock
 ) -> dict[str, object]:
     """Raise SettingsError if the name from an event is neither queued nor declared."""
-    name = parse_node_name(node)
+    name = rules.parse_node_name(node)
     # Check the queue first, so that duplicate events do not each render the pillar.
     if name not in read_requests(kube) and name not in load_settings().nodes:
-        raise build_rejection(name, "the declaration does not list it")
+        raise rules.build_rejection(name, "the declaration does not list it")
     return {"node": name, "changed": store_request(kube, name, retry, clock=clock)}
 
 
@@ -106,7 +91,7 @@ def delete_requests(kube: Kube, names: Collection[str], clock: Clock) -> None:
 
 def _parse_config_map(config_map: Mapping[str, Any] | None) -> dict[str, Request]:
     entries = (config_map or {}).get("data") or {}
-    requests = [parse_request(node, str(entry)) for node, entry in entries.items()]
+    requests = [rules.parse_request(node, str(entry)) for node, entry in entries.items()]
     requests.sort(key=lambda request: (request.since, request.node))
     return {request.node: request for request in requests}
 

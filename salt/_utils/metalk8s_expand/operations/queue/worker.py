@@ -1,8 +1,4 @@
-"""Process the queue, one expansion at a time.
-
-"Worker" here means this queue consumer, not a Kubernetes worker node. A request is due if it is
-new, or if its retry delay has passed and it has attempts left.
-"""
+"""Process the queue, one expansion at a time. This worker is no Kubernetes worker node."""
 
 from __future__ import annotations
 
@@ -16,13 +12,9 @@ from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_deployment
 from metalk8s_expand.cluster.nodes.health import is_deployed
 from metalk8s_expand.cluster.workloads.loss_rules import describe_losses
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan, SelectPlan
+from metalk8s_expand.operations.queue import store
 from metalk8s_expand.operations.queue.rules import Request, format_requests
-from metalk8s_expand.operations.queue.store import (
-    Requests,
-    change_requests,
-    delete_requests,
-    read_requests,
-)
+from metalk8s_expand.operations.queue.store import Requests, delete_requests, read_requests
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.messages import build_message_block, render_warnings
 from metalk8s_expand.platform.console.text import Block, build_text_block
@@ -47,7 +39,6 @@ from metalk8s_expand.runs.unfinished import find_left_out
 log = logging.getLogger(__name__)
 
 
-# Added to the Lease duration when the worker waits for the lock of a run that appears to be dead.
 LEASE_MARGIN_S = 15.0
 MAX_LOGGED_NAMES = 10
 # These errors keep a node from starting because of the state of other nodes.
@@ -57,7 +48,6 @@ HELD_BACK_CODES = (
     "pod-network-unconfirmed",
 )
 
-# A report in the form in which it was stored.
 StoredReport = dict[str, Any]
 # Runs an expansion. The arguments are the node names, the seconds to wait for the lock, and a
 # function that is called under the lock to select the part of the plan to run.
@@ -72,7 +62,6 @@ class WorkerResult:
     report: StoredReport | None
     # Why requests were dropped without an attempt: their nodes are deployed, or were removed.
     skipped: Mapping[str, Notice]
-    # The requests that remain.
     queue: Requests
     # The error message if another run holds the lock.
     locked: str | None = None
@@ -92,10 +81,7 @@ class WorkerResult:
 
 @dataclass
 class QueueWorker:
-    """Adds the nodes whose queued requests are new or ready to be retried.
-
-    Use a new instance for each call of ``process``.
-    """
+    """Each instance serves one call of ``process``."""
 
     kube: Kube
     leases: LeaseClient
@@ -108,11 +94,9 @@ class QueueWorker:
     _skipped: dict[str, Notice] = field(default_factory=dict, init=False)
 
     def process(self) -> WorkerResult:
-        """Add all queued nodes that are new or ready to be retried, in a single expansion.
+        """Add the nodes whose requests are due. If another run holds the lock, they stay queued.
 
-        Requests are removed once their node is deployed, removed or no longer in the pillar. A
-        node's error is stored in its request. An error of the whole expansion is stored and also
-        raised. If another run holds the lock, the result says so and the requests stay queued.
+        A node's error is stored in its request. One of the whole expansion is also raised.
         """
         requests = read_requests(self.kube)
         if not requests:
@@ -120,13 +104,10 @@ class QueueWorker:
         settings = self.load_settings()
         requests = self._drop_undeclared(requests, settings)
         due = [name for name, request in requests.items() if request.is_due(self.clock.now())]
-        log.debug("%d of %d queued requests are due", len(due), len(requests))
         try:
             self._skip(settings, list(requests))
             due = [name for name in due if name not in self._skipped]
-            if not due:
-                return self._build_result()
-            return self._expand_nodes(settings, due, requests)
+            return self._expand_nodes(settings, due, requests) if due else self._build_result()
         except LockedError as error:
             if not self._attempted:
                 return self._build_result(locked=error.message)
@@ -139,10 +120,8 @@ class QueueWorker:
     def _drop_undeclared(self, requests: Requests, settings: Settings) -> dict[str, Request]:
         undeclared = [name for name in requests if name not in settings.nodes]
         if undeclared:
-            log.warning(
-                "dropping the requests for nodes that the declaration no longer lists: %s",
-                ascii(undeclared[:MAX_LOGGED_NAMES]),
-            )
+            names = ascii(undeclared[:MAX_LOGGED_NAMES])
+            log.warning("dropping the requests for nodes that are no longer declared: %s", names)
             delete_requests(self.kube, undeclared, self.clock)
         return {name: request for name, request in requests.items() if name in settings.nodes}
 
@@ -154,8 +133,6 @@ class QueueWorker:
     def _expand_nodes(
         self, settings: Settings, names: Sequence[str], requests_before: Requests
     ) -> WorkerResult:
-        """Run the expansion, and update the queue with the outcome for each node."""
-
         def select_nodes(plan: Plan) -> Plan:
             # Another run may have added or removed a node before this one took the lock.
             self._skip(settings, names)
@@ -195,23 +172,14 @@ class QueueWorker:
             return WorkerResult(report, self._skipped, requests_before)
 
     def _choose_lock_timeout(self) -> float:
-        """Return the seconds to wait for the cluster-wide lock: 0, unless its holder appears dead.
-
-        In that case the wait is a little longer than the duration of the lock's Lease, because a
-        holder that does not renew the Lease for that long is certainly dead.
-        """
+        """Only wait for a holder that appears dead, and then until its Lease has expired."""
         lease = rules.parse_lease(self.leases.get())
         if lease and lease.holder and not is_alive(lease, self.clock.now()):
             return lease.duration + LEASE_MARGIN_S
         return 0.0
 
     def _record_attempts_and_select_nodes(self, plan: Plan) -> Plan:
-        """Count an attempt in each node's request, and return the plan without its rejected nodes.
-
-        This is called while the run holds the lock. Nodes that planning has rejected are left out
-        so that they do not hold up the others, and the reason is stored in their requests. The
-        requests of nodes that need nothing are removed.
-        """
+        """Leave out the rejected nodes, so that they do not hold up the others."""
         delete_requests(self.kube, plan.unchanged, self.clock)
         blockers = {node_plan.name: str(node_plan.blocker) for node_plan in plan.rejected}
         for node_plan in plan.nodes:
@@ -227,17 +195,14 @@ class QueueWorker:
 
         def record_attempt(request: Request) -> Request:
             request = request.start_attempt(now)
-            if request.node in blockers:
-                return request.with_error(blockers[request.node])
-            return request
+            blocker = blockers.get(request.node)
+            return request.with_error(blocker) if blocker else request
 
         self._update([*names, *blockers], record_attempt)
         self._attempted = names
         return remaining
 
     def _update(self, names: Collection[str], transform: Callable[[Request], Request]) -> None:
-        """Apply ``transform`` to those of the named requests that are still in the queue."""
-
         def update(requests: Requests) -> Requests:
             return {
                 name: transform(request) if name in names else request
@@ -245,7 +210,7 @@ class QueueWorker:
             }
 
         if names:
-            change_requests(self.kube, update, self.clock)
+            store.change_requests(self.kube, update, self.clock)
 
     def _store_error(self, error: ExpandError, names: Sequence[str]) -> None:
         """Store an error of the whole expansion in these requests, without counting an attempt."""

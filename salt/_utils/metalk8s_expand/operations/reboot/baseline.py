@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts.boots import READ_FUNCTION
@@ -14,7 +15,12 @@ from metalk8s_expand.cluster.workloads.drain_rules import format_pod_name, get_w
 from metalk8s_expand.cluster.workloads.placement import matches_any_term
 from metalk8s_expand.cluster.workloads.readiness import has_stayed_up, was_up
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject, get_name
+from metalk8s_expand.platform.kubernetes.objects import (
+    NodeObject,
+    NodeSelectorTerm,
+    PodObject,
+    get_name,
+)
 from metalk8s_expand.platform.messages import Notice, to_notice
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.record import NodeBaseline
@@ -28,43 +34,60 @@ for path in {}; do
         $([ -b "$path" ] && blkid --output value --match-tag UUID "$path")
 done
 """
+# The size of a baseline's entry, besides its names.
+MOUNT_BYTES = 100
+CONTAINER_BYTES = 20
 
 
-def read_baseline(
-    run: RunContext, node: NodeObject, volumes: Sequence[loss_rules.PersistentVolumeObject]
-) -> NodeBaseline:
-    """``volumes`` are those of the whole cluster. One without a Pod may get one at any time."""
-    cluster, now = run.cluster, run.clock.now()
-    pods = cluster.kube.list_node_pods(get_name(node))
-    paths = {
-        (each["spec"].get("local") or each["spec"]["hostPath"])["path"]
-        for each in filter(loss_rules.is_on_local_disk, volumes)
-        if not (terms := loss_rules.get_affinity_terms(each)) or matches_any_term(node, terms)
-    }
-    evicted = drain_rules.select_pods_to_evict(pods)
-    for pod in filter(loss_rules.is_at_risk, evicted):
-        mounted = pod["spec"].get("volumes") or ()
-        paths |= {v["hostPath"]["path"] for v in mounted if loss_rules.writes_to_host(pod, v)}
-    mounts = _read_mounts(cluster, get_name(node), sorted(paths))
+class LocalVolumes:
+    """The paths of the cluster's local volumes. Those of one node share their node affinity."""
+
+    def __init__(self, volumes: Iterable[loss_rules.PersistentVolumeObject]) -> None:
+        self._groups: dict[str, tuple[list[NodeSelectorTerm], set[str]]] = {}
+        for each in filter(loss_rules.is_on_local_disk, volumes):
+            terms = loss_rules.get_affinity_terms(each)
+            _, paths = self._groups.setdefault(repr(terms), (terms, set()))
+            paths.add((each["spec"].get("local") or each["spec"]["hostPath"])["path"])
+
+    def list_paths(self, node: NodeObject, pods: Sequence[PodObject]) -> list[str]:
+        """A volume without a Pod counts too, because it may get one at any time."""
+        paths: set[str] = set()
+        for terms, group in self._groups.values():
+            if not terms or matches_any_term(node, terms):
+                paths |= group
+        for pod in filter(loss_rules.is_at_risk, drain_rules.select_pods_to_evict(pods)):
+            mounted = pod["spec"].get("volumes") or ()
+            paths |= {v["hostPath"]["path"] for v in mounted if loss_rules.writes_to_host(pod, v)}
+        return sorted(paths)
+
+
+def read_baseline(run: RunContext, node: NodeObject, volumes: LocalVolumes) -> NodeBaseline:
+    cluster, name, now = run.cluster, get_name(node), run.clock.now()
+    pods = cluster.kube.list_node_pods(name)
+    mounts = _read_mounts(cluster, name, volumes.list_paths(node, pods))
     return NodeBaseline(
-        {
-            _name(pod): _get_container_id(pod)
-            for pod in pods
-            if pod not in evicted and was_up(pod, now)
-        },
+        {_name(pod): _get_container_id(pod) for pod in _select_own(pods) if was_up(pod, now)},
         # A boot empties a tmpfs in any case.
         {path: mount for path, mount in mounts.items() if mount and "tmpfs" not in mount.split()},
-        cordoned_by=describe_external_cordon(cluster.kube.node(get_name(node)) or {}),
+        cordoned_by=describe_external_cordon(cluster.kube.node(name) or {}),
     )
+
+
+def estimate_bytes(node: NodeObject, pods: Sequence[PodObject], volumes: LocalVolumes) -> int:
+    """Return how much of the journal the node's baseline will take. A mount repeats its path."""
+    paths = sum(2 * len(path) + MOUNT_BYTES for path in volumes.list_paths(node, pods))
+    return paths + sum(len(_name(pod)) + CONTAINER_BYTES for pod in _select_own(pods))
 
 
 def find_regressions(
     run: RunContext, name: str, baseline: NodeBaseline, is_rebooted: bool
 ) -> Iterator[Notice]:
     cluster, now = run.cluster, run.clock.now()
-    pods = cluster.kube.list_node_pods(name)
+    pods = defaultdict(list)
+    for pod in cluster.kube.list_node_pods(name):
+        pods[_name(pod)].append(pod)
     for subject, old_id in baseline.pods.items():
-        own = [pod for pod in pods if _name(pod) == subject]
+        own = pods[subject]
         # A Pod's status outlasts the reboot, until the kubelet gets to it.
         stale_id = old_id if is_rebooted and old_id else None
         if any(has_stayed_up(pod, now) and _get_container_id(pod) != stale_id for pod in own):
@@ -79,6 +102,11 @@ def find_regressions(
             place = f"on ({mount})" if mount else "missing"
             message = f"the volume {path} was on ({baseline.volumes[path]}), and is now {place}"
             yield Notice("volume-not-mounted", message)
+
+
+def _select_own(pods: Sequence[PodObject]) -> list[PodObject]:
+    evicted = set(map(format_pod_name, drain_rules.select_pods_to_evict(pods)))
+    return [pod for pod in pods if format_pod_name(pod) not in evicted]
 
 
 def _name(pod: PodObject) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Sequence
 from functools import partial
 
 from metalk8s_expand.cluster.context import ClusterContext
@@ -23,7 +23,7 @@ from metalk8s_expand.runs.unfinished import UnfinishedByNode, describe
 
 def find_cluster_problems(
     cluster: ClusterContext,
-    nodes: Mapping[str, NodeObject],
+    etcd_nodes: Sequence[NodeObject],
     node: NodeObject,
     down: UnfinishedByNode,
     going_down: Collection[str] = (),
@@ -32,7 +32,6 @@ def find_cluster_problems(
     """With a ``run``, an etcd leader is also asked to step down, and is a problem until it has."""
     name = get_name(node)
     down = {other: each for other, each in down.items() if other != name}
-    etcd_nodes = [each for each in nodes.values() if roles.has_role(each, roles.ETCD)]
     if (etcd := cluster.connect_etcd(etcd_nodes)) is None:
         raise QuorumError("no reachable etcd member is known", code="etcd-unreachable")
     members = discount(etcd.members(), down)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property, partial
 from typing import ClassVar
 
 from metalk8s_expand.cluster.config.settings import Settings
@@ -99,6 +100,10 @@ class RebootPlan(BasePlan):
     refusals: list[Notice] = field(default_factory=list)
     warnings: list[Notice] = field(default_factory=list)
     kind: ClassVar[str] = "reboot"
+
+    @cached_property
+    def etcd_nodes(self) -> list[NodeObject]:
+        return [each for each in self.all_nodes.values() if roles.has_role(each, roles.ETCD)]
 
     @property
     def names(self) -> list[str]:
@@ -208,8 +213,9 @@ def plan_reboots(
     # The others may only have to wait for a node that comes first.
     if not any(each.is_rebooted or each.name in plan.down for each in plan.nodes):
         workers = [each for each in plan.nodes if each.may_run_in_parallel]
+        find = partial(guards.find_cluster_problems, cluster, plan.etcd_nodes)
         for each in [*workers[:1], *(each for each in plan.nodes if not each.may_run_in_parallel)]:
-            plan.refusals += guards.find_cluster_problems(cluster, all_nodes, each.node, plan.down)
+            plan.refusals += find(each.node, plan.down)
     return plan
 
 
@@ -269,7 +275,7 @@ def _explain_exclusion(cluster: ClusterContext, plan: RebootPlan, node: NodeObje
             " then uncordon it, and run: ",
             build_command("health"),
         )
-        needs = guards.find_cluster_problems(cluster, plan.all_nodes, node, plan.down)
+        needs = guards.find_cluster_problems(cluster, plan.etcd_nodes, node, plan.down)
         spare = label_with_node("bootstrap-node-spare", name, "etcd and the API can spare it now")
         return [label_with_node("bootstrap-node", name, reason), *(needs or [spare])]
     if isinstance(owner := plan.owners.get(name), unfinished.UnfinishedRemoval):

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
+from itertools import islice
 from typing import Any, TypeVar
 
 from metalk8s_expand.cluster.health import pod_network, verification
@@ -57,6 +58,7 @@ class RebootBatch(Operation):
     done: list[str] = field(default_factory=list)
     patched: list[str] = field(default_factory=list)
     rebooted: list[str] = field(default_factory=list)
+    _sizes: dict[str, int] = field(default_factory=dict, init=False)
 
     @cached_property
     def boot_check(self) -> NextBootCheck:
@@ -68,8 +70,17 @@ class RebootBatch(Operation):
         return PodTest(self.run.cluster, images.select, self.run.clock, deletes_leftovers=True)
 
     @cached_property
-    def volumes(self) -> list[Any]:
-        return self.run.cluster.kube.list_all(PERSISTENT_VOLUMES)
+    def volumes(self) -> baseline.LocalVolumes:
+        volumes: list[Any] = self.run.cluster.kube.list_all(PERSISTENT_VOLUMES)
+        return baseline.LocalVolumes(volumes)
+
+    def estimate_bytes(self, node: NodeRebootPlan) -> int:
+        """Return how much larger the journal is while the node is in progress."""
+        if node.name not in self._sizes:
+            with self.run.keep_alive():
+                pods = self.run.cluster.kube.list_cached_pods(node.name)
+                self._sizes[node.name] = baseline.estimate_bytes(node.node, pods, self.volumes)
+        return self._sizes[node.name] + len(self.plan.request.options.accept_loss or "")
 
 
 class Reboot:
@@ -128,7 +139,7 @@ def guard(reboot: Reboot, step: StepName = StepName.GUARD) -> Task[str]:
     what = "the rest of the cluster to work without it"
     wait = Wait(what, CHECK_TIMEOUT_S, error=errors.QuorumError, code="reboot-unsafe")
     down = yield from reboot.call(partial(find_down, reboot.kube, run.journal.record))
-    find = partial(guards.find_cluster_problems, run.cluster, batch.plan.all_nodes)
+    find = partial(guards.find_cluster_problems, run.cluster, batch.plan.etcd_nodes)
     # An etcd leader hands over at the last moment, because it could be elected again.
     mover = None if step is StepName.GUARD else run
     yield from reboot.wait(step, wait, partial(find, reboot.plan.node, down, batch.active, mover))
@@ -298,8 +309,8 @@ def _ensure_cordoned(reboot: Reboot) -> None:
 
 def _evict_monitor(reboot: Reboot) -> None:
     """It counts as a dead peer until its Node is not Ready, which matters if half are down."""
-    ready = health.list_ready_names(reboot.batch.plan.all_nodes.values())
-    if 2 * reboot.options.max_parallel >= len(ready):
+    ready = filter(health.is_ready, reboot.batch.plan.all_nodes.values())
+    if not any(islice(ready, 2 * reboot.options.max_parallel, None)):
         for pod in filter(pod_network.is_monitor, reboot.kube.list_cached_pods(reboot.name)):
             eviction.evict(reboot.kube, pod)
 

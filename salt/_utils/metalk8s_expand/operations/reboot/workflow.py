@@ -17,11 +17,14 @@ from metalk8s_expand.platform.clock import NEXT_TURN, Task, Wait, poll_problems,
 from metalk8s_expand.platform.errors import DeployError, ExpandError, StoppedError, UnreachableError
 from metalk8s_expand.platform.messages import Hint
 from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.journal.record import MAX_BYTES
 from metalk8s_expand.runs.reports.report import OperationResult, ReportDetails, describe_cluster
 from metalk8s_expand.runs.scheduler import run_tasks
 
 # How many of the nodes that were rebooted last are checked again before the next one starts.
 RECHECKED_NODES = 3
+# The share of the journal for the nodes in progress. A storage server may have hundreds of volumes.
+MAX_BASELINE_BYTES = MAX_BYTES // 2
 
 
 def execute_reboots(run: RunContext, settings: Settings, plan: RebootPlan) -> OperationResult:
@@ -109,9 +112,10 @@ def _must_wait(batch: RebootBatch, node: NodeRebootPlan) -> bool:
         if shared.intersection([*node.staying.values(), *other.staying.values()]):
             return True
     try:
-        return monitor_peers.would_isolate_others(
-            batch.run.cluster.kube, {node.name, *batch.active}
-        )
+        if sum(map(batch.estimate_bytes, [node, *batch.active.values()])) > MAX_BASELINE_BYTES:
+            return True
+        kube = batch.run.cluster.kube
+        return monitor_peers.would_isolate_others(kube, {node.name, *batch.active})
     except UnreachableError:
         return True
 

@@ -10,12 +10,15 @@ run created but no kubelet uses yet.
 
 from __future__ import annotations
 
+import base64
 import json
 import re
+import zlib
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, is_dataclass, replace
-from functools import cached_property, partial
+from dataclasses import dataclass, field, replace
+from itertools import compress
+from operator import is_not
 from typing import Any, TypeVar
 
 from metalk8s_expand.platform.kubernetes.objects import (
@@ -30,7 +33,6 @@ from metalk8s_expand.runs.steps import StepName
 
 T = TypeVar("T")
 
-# The ConfigMap, and the key in it that holds the record as JSON.
 NAMESPACE = SYSTEM_NAMESPACE
 NAME = "metalk8s-expand-run"
 DATA_KEY = "run"
@@ -42,6 +44,9 @@ MAX_LINE_LENGTH = 500
 MAX_FAILURE_LENGTH = 200
 # The API server accepts ConfigMaps of up to 1 MiB, and etcd accepts values of up to 1.5 MB.
 MAX_BYTES = 900_000
+# The only key of a journal that would be larger than that. It holds the JSON in zlib and Base64.
+COMPRESSED_KEY = "compressed"
+MAX_UNCOMPRESSED_BYTES = 100 * MAX_BYTES
 # Larger timestamps, in seconds since the epoch, are rejected as corrupt.
 MAX_TIMESTAMP = 1e12
 # Replaces the job ID in ``NodeRecord.unfinished`` once a removal starts to dismantle the node.
@@ -55,13 +60,14 @@ LEGACY_DESTRUCTIVE_STEPS = frozenset(
     {StepName.API_SERVER, StepName.MEMBER, StepName.RESET, StepName.KEY, StepName.NODE}
 )
 
+_dump = json.JSONEncoder(separators=(",", ":"), sort_keys=True, default=vars).encode
+
 
 @dataclass(frozen=True)
 class StepInProgress:
     step: str
     # When the step started, in seconds since the epoch.
     since: float
-    # The ID of the step's Salt job, if it has one.
     job: str = ""
 
 
@@ -69,7 +75,6 @@ class StepInProgress:
 class RoleAddition:
     """Roles that a run has begun to add to a deployed node, and how to take them back."""
 
-    # The Node's UID.
     uid: str
     roles: tuple[str, ...]
     # The roles whose NoSchedule taint the Node had before.
@@ -121,7 +126,6 @@ class DepartedHost:
     addresses: tuple[str, ...] = ()
     # A digest of its declared SSH host key, if it had one.
     host_key: str = ""
-    # In seconds since the epoch.
     since: float = 0.0
 
 
@@ -204,15 +208,6 @@ class NodeRecord:
     # A rebooted node does not show which request has rebooted it.
     reboot: RebootRecord | None = None
 
-    @cached_property
-    def stored_facts(self) -> dict[str, object]:
-        """Its facts by stored key. A removal writes all records again for each of its nodes."""
-        return {
-            key: vars(value) if is_dataclass(value) else value
-            for key, (fact, _) in _STORED_FACTS.items()
-            if (value := getattr(self, fact)) is not getattr(NO_FACTS, fact)
-        }
-
 
 NO_FACTS = NodeRecord()
 
@@ -221,11 +216,9 @@ NO_FACTS = NodeRecord()
 class JournalRecord:
     """The progress of one run, and what earlier runs left. ``JournalWriter`` makes all changes."""
 
-    # The run ID.
     run: str
     # The command and its nodes.
     command: str
-    # The host on which the command runs.
     host: str
     # The fencing token of the run's lock. Later runs have higher values.
     epoch: int
@@ -239,7 +232,6 @@ class JournalRecord:
     nodes: dict[str, NodeRecord] = field(default_factory=dict)
     # The number of nodes that finished successfully.
     finished: int = 0
-    # The most recent progress lines.
     lines: tuple[LogLine, ...] = ()
     # The number of lines logged so far, including those that were dropped from ``lines``.
     line_count: int = 0
@@ -298,14 +290,9 @@ class JournalRecord:
         return addition if addition and addition.uid == get_uid(node_obj) else None
 
     def get_lines_after(self, line_count: int) -> tuple[LogLine, ...]:
-        """Return the progress lines that are new to a reader who has seen ``line_count`` lines.
-
-        Only the most recent lines are stored, so older ones may be missing.
-        """
+        """Return those of the stored lines that are new to a reader who has seen so many."""
         new_line_count = self.line_count - line_count
-        if new_line_count <= 0:
-            return ()
-        return self.lines[-new_line_count:]
+        return self.lines[-new_line_count:] if new_line_count > 0 else ()
 
 
 def build_next_record(previous: JournalRecord | None, new: JournalRecord) -> JournalRecord:
@@ -320,53 +307,101 @@ def build_next_record(previous: JournalRecord | None, new: JournalRecord) -> Jou
     return replace(new, nodes=nodes, pending_checks=previous.pending_checks)
 
 
-def serialize(record: JournalRecord) -> str:
-    """Return a run's journal as the JSON to store in its ConfigMap.
+class _Section:
+    """A stored key with an entry for each node, as JSON and a comma. Few writes change it."""
 
-    No step can start unless the journal can be stored. So if it grows too large, as when thousands
-    of nodes fail, the progress lines and failure reasons are dropped. The names of the failed nodes
-    remain.
+    def __init__(self, key: str) -> None:
+        self._key = key
+        self._entries: dict[str, str] = {}
+        self._text: str | None = None
+
+    def update(self, name: str, entry: str | None) -> None:
+        if entry != self._entries.pop(name, None):
+            self._text = None
+        if entry is not None:
+            self._entries[name] = entry
+
+    def __str__(self) -> str:
+        if self._text is None:
+            form = '"{}":[{}],' if self._key in _STORED_FLAGS else '"{}":{{{}}},'
+            self._text = form.format(self._key, ",".join(sorted(self._entries.values())))
+        return self._text
+
+
+class Serializer:
+    """Returns a journal as the JSON for its ConfigMap, and only encodes the nodes that changed.
+
+    A run writes its journal about twenty times for each node, and the journal may hold them all.
     """
-    # The fields' names are the stored keys: add new ones, but never rename or remove any.
-    fields = dict(vars(record))
-    fields["doing"] = fields.pop("command")
-    fields["told"] = fields.pop("line_count")
-    lines = fields["lines"]
-    fields["lines"] = [line.text for line in lines]
-    fields["line_updates"] = [
-        None if line.update is None else [line.update.node, line.update.detail] for line in lines
-    ]
-    nodes = record.nodes.items()
-    for key, fact in _STORED_FLAGS.items():
-        fields[key] = sorted(name for name, node in nodes if getattr(node, fact))
-    fields.update({key: {} for key in _STORED_FACTS})
-    for name, node in nodes:
-        for key, value in node.stored_facts.items():
-            fields[key][name] = value
 
-    dump = partial(json.dumps, separators=(",", ":"), sort_keys=True, default=vars)
-    text = dump(fields)
-    if len(text) > MAX_BYTES:
-        failed = dict.fromkeys(fields["failed"], "see report")
-        text = dump({**fields, "lines": [], "line_updates": [], "failed": failed})
-    return text
+    def __init__(self) -> None:
+        self._encoded: dict[str, NodeRecord] = {}
+        self._sections = {key: _Section(key) for key in (*_STORED_FLAGS, *_STORED_FACTS)}
+
+    def serialize(self, record: JournalRecord) -> str:
+        """No step starts unless the journal is stored, so a large one loses what reports have."""
+        nodes, encoded = record.nodes, self._encoded
+        # This visits every node, so it avoids a loop in Python.
+        for name in list(compress(nodes, map(is_not, nodes.values(), map(encoded.get, nodes)))):
+            encoded[name] = nodes[name]
+            self._encode(name, nodes[name])
+        for name in encoded.keys() - nodes.keys() if len(encoded) > len(nodes) else ():
+            del encoded[name]
+            self._encode(name, NO_FACTS)
+        # The fields' names are the stored keys: add new ones, but never rename or remove any.
+        fields = dict(vars(record))
+        fields["doing"], fields["told"] = fields.pop("command"), fields.pop("line_count")
+        fields["lines"] = [line.text for line in record.lines]
+        updates = (line.update for line in record.lines)
+        fields["line_updates"] = [each and [each.node, each.detail] for each in updates]
+        del fields["nodes"]
+        text = _join(fields, self._sections)
+        if len(text) > MAX_BYTES:
+            failed = dict.fromkeys(record.collect(lambda node: node.failure), "see report")
+            others = {key: each for key, each in self._sections.items() if key != "failed"}
+            text = _join({**fields, "lines": [], "line_updates": [], "failed": failed}, others)
+        if len(text) > MAX_BYTES:
+            # Later runs need all that is left, and most of it is the same for every node.
+            text = _dump({COMPRESSED_KEY: base64.b64encode(zlib.compress(text.encode())).decode()})
+        return text
+
+    def _encode(self, name: str, node: NodeRecord) -> None:
+        quoted = _dump(name)
+        for key, fact in _STORED_FLAGS.items():
+            self._sections[key].update(name, quoted if getattr(node, fact) else None)
+        for key, (fact, _) in _STORED_FACTS.items():
+            value = getattr(node, fact)
+            is_set = value != getattr(NO_FACTS, fact)
+            self._sections[key].update(name, f"{quoted}:{_dump(value)}" if is_set else None)
+
+
+def _join(fields: Mapping[str, object], sections: Mapping[str, _Section]) -> str:
+    return "".join(["{", *map(str, sections.values()), _dump(fields).removeprefix("{")])
 
 
 def parse_config_map(config_map: Mapping[str, Any] | None) -> JournalRecord | None:
-    if config_map is None:
-        return None
-    data = config_map.get("data") or {}
+    data = (config_map or {}).get("data") or {}
     return parse(data.get(DATA_KEY, ""))
 
 
 def parse(text: str) -> JournalRecord | None:
     """Parse the JSON of a stored journal, ignoring unknown keys. Return None if it is invalid."""
     try:
-        fields = sanitize_json(json.loads(text))
+        fields = json.loads(text)
+        if COMPRESSED_KEY in fields:
+            fields = json.loads(_decompress(fields[COMPRESSED_KEY]))
+        fields = sanitize_json(fields)
         _migrate(fields)
         return _parse_fields(fields)
     except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
         return None
+
+
+def _decompress(text: str) -> bytes:
+    try:
+        return zlib.decompressobj().decompress(base64.b64decode(text), MAX_UNCOMPRESSED_BYTES)
+    except zlib.error as error:
+        raise ValueError(error) from error
 
 
 def _migrate(fields: dict[str, Any]) -> None:
@@ -507,25 +542,18 @@ _STORED_FACTS: dict[str, tuple[str, Callable[[Any], object]]] = {
 
 
 def _parse_lines(texts: list[str], updates: object) -> tuple[LogLine, ...]:
-    """Combine the stored text of each progress line with its stored ``[node, detail]`` pair.
-
-    The pairs in ``updates`` only affect the live terminal display, so a malformed one is ignored.
-    If the list is missing or has the wrong length, the lines are plain text.
-    """
+    """The updates only affect the live display, so malformed ones are ignored."""
     if not isinstance(updates, list) or len(updates) != len(texts):
         return tuple(LogLine(text) for text in texts)
-    lines = []
-    for text, update in zip(texts, updates, strict=True):
-        if isinstance(update, list) and len(update) == 2:
-            node, detail = update
-            lines.append(LogLine(text, NodeUpdate(str(node), str(detail))))
-        else:
-            lines.append(LogLine(text))
-    return tuple(lines)
+    return tuple(
+        LogLine(text, NodeUpdate(*map(str, pair)))
+        if isinstance(pair, list) and len(pair) == 2
+        else LogLine(text)
+        for text, pair in zip(texts, updates, strict=True)
+    )
 
 
 def parse_timestamp(value: Any) -> float:
-    """Convert a JSON value to seconds since the epoch. Raise ValueError if it is out of range."""
     number = float(value)
     if not 0 <= number < MAX_TIMESTAMP:
         raise ValueError(value)

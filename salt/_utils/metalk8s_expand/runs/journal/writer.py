@@ -7,8 +7,6 @@ recorded right away, it is recorded together with the start of the next one.
 While many nodes are in progress, writes are batched to one per second. Actions that a later run
 could not discover by itself, such as starting a Salt job or creating a Node, are still recorded
 before they are taken.
-
-See ``record.py`` for the content, and ``reader.py`` for reading it from another process.
 """
 
 from __future__ import annotations
@@ -31,16 +29,7 @@ from metalk8s_expand.platform.kubernetes.client import (
 from metalk8s_expand.platform.messages import Hint
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.journal import record
-from metalk8s_expand.runs.journal.record import (
-    DATA_KEY,
-    NAME,
-    NAMESPACE,
-    DepartedHost,
-    JournalRecord,
-    Redeployment,
-    RemovalIntent,
-    RoleAddition,
-)
+from metalk8s_expand.runs.journal.record import DATA_KEY, NAME, NAMESPACE, JournalRecord
 from metalk8s_expand.runs.locking.lock import FOLLOW_HINT
 from metalk8s_expand.runs.locking.rules import LockLostError
 from metalk8s_expand.runs.output.lines import LogLine, NodeUpdate
@@ -63,11 +52,9 @@ FAILURE_PAUSE_S = 5.0
 
 
 class JournalWriter:
-    """Keeps the journal up to date.
+    """Starts from ``new``, plus whatever the previous run has left unfinished.
 
-    Other processes may read the journal at any time. The constructor reads the previous run's
-    journal, and copies whatever that run left unfinished into ``new``, the initial content for this
-    run. A change that does not call ``save`` is stored with the next one that does.
+    A change that does not call ``save`` is stored with the next one that does.
     """
 
     def __init__(self, kube: Kube, new: JournalRecord, clock: Clock) -> None:
@@ -77,15 +64,9 @@ class JournalWriter:
         self._flush_failed_at = -math.inf
         self._is_batching = False
         self._has_pending_changes = False
+        self._serializer = record.Serializer()
         self._config_map = self._retry(lambda: kube.config_map(NAMESPACE, NAME))
         previous = record.parse_config_map(self._config_map)
-        if previous is not None:
-            log.debug(
-                "the journal of run %s has %d open steps and %d unfinished deployments",
-                previous.run,
-                len(previous.steps),
-                len(previous.collect(lambda node: node.unfinished)),
-            )
         # The Salt jobs of this run, and those that earlier runs may have left running.
         self.known_jobs = set(previous.jobs if previous else ())
         # The current record, including changes that have not been written yet.
@@ -93,11 +74,7 @@ class JournalWriter:
 
     @contextmanager
     def batch_writes(self) -> Iterator[None]:
-        """Within the ``with`` block, write routine progress to the journal once a second at most.
-
-        Entries that a later run depends on, such as job IDs, are still written immediately. The
-        run's clock writes the rest by calling ``flush_if_due``.
-        """
+        """Write routine progress once a second at most, through the run's clock."""
         self._is_batching = True
         try:
             yield
@@ -107,10 +84,7 @@ class JournalWriter:
                 self.try_save()
 
     def flush_if_due(self) -> None:
-        """Write batched changes to the journal, if a second has passed since the last write.
-
-        A failure is only logged, and a later call tries again.
-        """
+        """A failure is only logged, and a later call tries again."""
         if self._clock.monotonic() - self._flush_failed_at < FAILURE_PAUSE_S:
             return
         if self._has_pending_changes and self._has_interval_passed():
@@ -121,7 +95,6 @@ class JournalWriter:
                 log.debug("cannot update the journal, will retry: %s", error.message)
 
     def update(self, node: str, **facts: Any) -> None:
-        """Set fields of the node's ``NodeRecord``. The next write stores them."""
         self.record.nodes[node] = replace(self.record.get(node), **facts)
         if self.record.nodes[node] == record.NO_FACTS:
             del self.record.nodes[node]
@@ -154,21 +127,19 @@ class JournalWriter:
         self.save()
 
     def node_created(self, node: str) -> None:
-        """Record that a Node object is about to be created, so that it can be cleaned up later."""
+        """Call this before the Node is created, so that a later run can clean it up."""
         self.update(node, is_created=True)
         self.save()
 
     def record_learner(self, node: str, peer_url: str) -> None:
-        """Record in the journal that a node is about to be added to etcd as a learner."""
+        """Call this before the learner is added to etcd."""
         self.update(node, learner=peer_url)
         self.save()
 
     def forget_learner(self, node: str) -> None:
-        """Drop a node's etcd learner from the journal, because it was promoted or removed."""
         self.update(node, learner=None, host_learner=None)
 
-    def record_role_addition(self, node: str, addition: RoleAddition) -> None:
-        """Record the roles that a deployed node is about to get, or how far it has got."""
+    def record_role_addition(self, node: str, addition: record.RoleAddition) -> None:
         self.update(node, role_addition=addition)
         self.save()
 
@@ -192,7 +163,7 @@ class JournalWriter:
         ended -= {entry.group for entry in kept.values() if not entry.is_verified}
         kept = {name: entry for name, entry in kept.items() if entry.group not in ended}
         for name, request in redeployments.items():
-            kept.setdefault(name, Redeployment(request, now, group))
+            kept.setdefault(name, record.Redeployment(request, now, group))
         if kept != entries:
             for name in entries | kept:
                 self.update(name, redeployment=kept.get(name))
@@ -207,14 +178,12 @@ class JournalWriter:
             self.try_save()
 
     def clear_deferred_work(self, kind: str, nodes: Collection[str]) -> None:
-        """Record that a follow-up task, such as restarting CoreDNS, is done for these nodes."""
         for node in nodes:
             kinds = self.record.get(node).deferred
             self.update(node, deferred=tuple(other for other in kinds if other != kind))
         self._write_or_batch(self.try_save)
 
     def update_checks(self, due: Collection[str] = (), passed: Collection[str] = ()) -> None:
-        """Record which final checks later runs have to repeat, and which have passed."""
         pending = set(self.record.pending_checks).difference(passed).union(due)
         self.record.pending_checks = tuple(sorted(pending))
 
@@ -222,7 +191,7 @@ class JournalWriter:
         self,
         still_open: Container[str],
         staying: Container[str] = (),
-        leaving: Mapping[str, RemovalIntent] = {},
+        leaving: Mapping[str, record.RemovalIntent] = {},
     ) -> None:
         """Record which nodes a request keeps, and which it removes. It overrules earlier ones.
 
@@ -247,7 +216,7 @@ class JournalWriter:
 
     @contextmanager
     def record_departure(
-        self, node: str, host: DepartedHost, declared: Container[str]
+        self, node: str, host: record.DepartedHost, declared: Container[str]
     ) -> Iterator[None]:
         """Store that a host has left, and take that back if the ``with`` block raises."""
         before = self.record.get(node)
@@ -290,7 +259,6 @@ class JournalWriter:
         self._write_or_batch(self.try_save)
 
     def log_line(self, line: LogLine) -> None:
-        """Add a line of progress output to the journal. ``flush_if_due`` writes it."""
         update = line.update
         if update is not None:
             update = NodeUpdate(update.node, sanitize(update.detail, record.MAX_LINE_LENGTH))
@@ -310,14 +278,10 @@ class JournalWriter:
             log.warning("cannot write the journal: %s", error.message)
 
     def save(self) -> None:
-        """Write the journal, retrying after conflicts and connection errors.
-
-        Raises LockLostError if a newer run has taken the journal over.
-        """
+        """Raises LockLostError if a newer run has taken the journal over."""
         self._retry(self._write)
 
     def _write_or_batch(self, write: Callable[[], None]) -> None:
-        """Call ``write`` to store the journal now, unless writes are being rate-limited."""
         self._has_pending_changes = True
         if not self._is_batching or self._has_interval_passed():
             write()
@@ -327,7 +291,7 @@ class JournalWriter:
 
     def _write(self) -> None:
         self._last_write_at = self._clock.monotonic()
-        data = {DATA_KEY: record.serialize(self.record)}
+        data = {DATA_KEY: self._serializer.serialize(self.record)}
         try:
             self._config_map = store_config_map(self._kube, NAMESPACE, NAME, data, self._config_map)
             self._has_pending_changes = False

@@ -29,38 +29,27 @@ _EXITED_STATES = ("Z", "X")
 
 
 def describe_this_process(run: str, command: str) -> LeaseHolder:
-    """Return the identity, host and user of this process, as they are stored in the lock's Lease.
-
-    ``run`` is the run ID. The identity has a random part, so that a later process with the same PID
-    gets a different one.
-    """
+    """The identity has a random part, because a later process may have the same PID."""
     host = platform.node()
     identity = f"{host}_{os.getpid()}_{secrets.token_hex(4)}"
     return LeaseHolder(identity, host, _describe_user(), run, command, identify_process())
 
 
 def identify_process() -> str:
-    """Return the fingerprint of this process; see ``has_ended``."""
     return read_process_fingerprint(os.getpid())
 
 
 def _describe_user() -> str:
-    """Return the current user's name and who called sudo, for display only."""
     try:
         user = pwd.getpwuid(os.getuid()).pw_name
     except KeyError:
         user = str(os.getuid())
     sudo_user = os.environ.get("SUDO_USER")
-    if sudo_user:
-        user += f" (sudo by {sudo_user})"
-    return user
+    return f"{user} (sudo by {sudo_user})" if sudo_user else user
 
 
 def is_alive(lease: Lease | None, now: float) -> bool:
-    """Estimate from a single read whether a run holds the Lease and is renewing it.
-
-    ``now`` is this host's time in seconds since the epoch.
-    """
+    """Estimate from a single read whether a run holds the Lease and is renewing it."""
     if lease is None or not lease.holder or has_ended(lease.process):
         return False
     # RFC 3339 timestamps in UTC and with the same precision sort chronologically as strings.
@@ -68,21 +57,13 @@ def is_alive(lease: Lease | None, now: float) -> bool:
 
 
 class HolderWatch:
-    """Detects from repeated reads of a Lease that its holder is gone.
-
-    It does not rely on the holder's clock.
-    """
+    """Detects from repeated reads that a Lease's holder is gone, without relying on its clock."""
 
     def __init__(self) -> None:
         self._watch = RenewalWatch()
 
     def is_gone(self, lease: Lease, now: float, identity: str = "") -> bool:
-        """Return whether the Lease is free, expired, or held by an exited process or ``identity``.
-
-        Call this after each read: the Lease counts as expired once these calls have seen it
-        unchanged for its whole duration. ``identity`` is the caller's own holder identity, if it
-        has one. ``now`` is the time on this host's monotonic clock.
-        """
+        """Call this after each read, with this host's monotonic time and the caller's identity."""
         self._watch = self._watch.observe(lease, now)
         return has_ended(lease.process) or self._watch.can_take(lease, identity, now)
 
@@ -124,7 +105,6 @@ def read_process_fingerprint(pid: int) -> str:
 
 
 def read_pid_scope() -> tuple[str, str]:
-    """Return the boot ID and PID namespace of this process, or empty strings if unavailable."""
     try:
         boot_id = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="utf-8").strip()
         return boot_id, str(os.stat("/proc/self/ns/pid").st_ino)
@@ -147,6 +127,4 @@ def choose_run_id(lease: Lease | None, now: float) -> str:
     except ValueError:
         return format_run_id(now)
     earliest_start = last_start.timestamp() + 1
-    if 0 <= earliest_start - now < MAX_CLOCK_SKEW_S:
-        return format_run_id(earliest_start)
-    return format_run_id(now)
+    return format_run_id(earliest_start if 0 <= earliest_start - now < MAX_CLOCK_SKEW_S else now)

@@ -35,13 +35,7 @@ from metalk8s_expand.platform.kubernetes.objects import (
 from metalk8s_expand.platform.messages import Command, Hint, build_command
 from metalk8s_expand.runs.locking import rules
 from metalk8s_expand.runs.locking.holder import HolderWatch, choose_run_id
-from metalk8s_expand.runs.locking.rules import (
-    DURATION_S,
-    Lease,
-    LeaseHolder,
-    LockLostError,
-    RawLease,
-)
+from metalk8s_expand.runs.locking.rules import Lease, LeaseHolder, LockLostError, RawLease
 
 log = logging.getLogger(__name__)
 
@@ -63,16 +57,14 @@ def acquire(
     wait_s: float = 0.0,
     *,
     clock: Clock,
-    duration: int = DURATION_S,
+    duration: int = rules.DURATION_S,
     waiting: Callable[[str], None] = lambda holder: None,
     on_poll: Callable[[], None] = lambda: None,
 ) -> Lock:
-    """Acquire the cluster-wide lock, waiting up to ``wait_s`` seconds, or raise LockedError.
+    """Acquire the lock within ``wait_s`` seconds, or raise LockedError.
 
-    ``claim`` describes this process, and is written into the lock's Lease. Taking over from a dead
-    holder on another host needs a ``wait_s`` longer than the lease duration. ``waiting`` is called
-    once for each holder that we wait for, with a description of that holder. ``on_poll`` is called
-    regularly during the wait, and may raise an exception to end it.
+    Taking over from a dead holder on another host needs longer than the Lease's duration.
+    ``waiting`` gets a description of each holder. ``on_poll`` may raise to end the wait.
     """
     candidate = Candidate(leases, claim, duration, clock)
     announced_holder = ""
@@ -91,7 +83,6 @@ def acquire(
         lease = candidate.lease
         if wait_s and lease and lease.holder != announced_holder:
             announced_holder = lease.holder
-            log.debug("waiting up to %.0f s for the lock, held by %r", wait_s, lease.holder)
             waiting(lease.description)
         return Pending((), _build_locked_error(lease, wait_s))
 
@@ -105,7 +96,6 @@ class Candidate:
 
     leases: LeaseClient
     claim: LeaseHolder
-    # The lease duration to request, in seconds.
     duration: int
     clock: Clock
     # The Lease as it was last read.
@@ -124,7 +114,6 @@ class Candidate:
             try:
                 response = self._write_claim(now)
             except ConflictError:
-                log.debug("another client changed the Lease while we were acquiring it")
                 continue
             except UnreachableError as error:
                 if not error.retry:
@@ -134,45 +123,30 @@ class Candidate:
                 continue
             if response is not None:
                 acquired = Lease.from_stored(response)
-                log.debug(
-                    "acquired the lock for run %s with epoch %d; previous holder: %r",
-                    acquired.run,
-                    acquired.epoch,
-                    self.lease.holder if self.lease else "",
-                )
+                log.debug("run %s holds the lock, with epoch %d", acquired.run, acquired.epoch)
                 return Lock(self.leases, self.claim, acquired, sent_at, self.clock)
         if connection_error:
             raise connection_error
         return None
 
     def _write_claim(self, now: float) -> RawLease | None:
-        """Create or update the Lease with this process as its holder, and return the stored object.
-
-        If ``self.claim`` has no run ID, one is chosen. Return None if the Lease was deleted since
-        the last read.
-        """
+        """Return None if the Lease was deleted since the last read."""
         claim = self.claim
         if not claim.run:
             claim = replace(claim, run=choose_run_id(self.lease, now))
         timestamp = format_micro_time(now)
         body = rules.build_acquired(self.lease, claim, timestamp, now, self.duration)
-        if self.lease is None:
-            return self.leases.create(body)
-        return self.leases.update(body)
+        return self.leases.create(body) if self.lease is None else self.leases.update(body)
 
 
 class Lock:
-    """The Lease that keeps other runs from changing the cluster, while this run holds it.
-
-    Use it as a context manager to release it reliably.
-    """
+    """The Lease while this run holds it. As a context manager, it releases itself."""
 
     def __init__(
         self, leases: LeaseClient, claim: LeaseHolder, lease: Lease, renewed_at: float, clock: Clock
     ) -> None:
         # The fencing token. Every later holder has a higher one.
         self.epoch = lease.epoch
-        # The run ID.
         self.run = lease.run
         self._leases = leases
         self._claim = claim
@@ -197,26 +171,17 @@ class Lock:
         self.release()
 
     def tick(self) -> None:
-        """Renew the Lease if that is due. Call this often.
-
-        Unlike ``check``, it does not raise if the lock is lost.
-        """
+        """Renew the Lease if that is due. Unlike ``check``, it does not raise for a lost lock."""
         self._ticked_at = self._clock.monotonic()
         self._renew_if_due()
 
     @property
     def stop_requested_by(self) -> str:
-        """Who asked this run to stop, or an empty string.
-
-        The value dates from the last renewal; call ``check`` to refresh it.
-        """
+        """Who has asked this run to stop, as of the last renewal."""
         return self._lease.stop
 
     def check(self) -> None:
-        """Confirm that the run still holds the lock. Call this before every change.
-
-        Raises LockLostError if the Lease was taken away or was not renewed in time.
-        """
+        """Raise LockLostError unless the run still holds the lock. Call it before each change."""
         self._renew_if_older_than(MAX_LEASE_AGE_S)
         if self._lost_reason:
             raise LockLostError(
@@ -253,10 +218,7 @@ class Lock:
             thread.join()
 
     def release(self) -> None:
-        """Release the Lease, so that another run can acquire it at once.
-
-        A failure is only logged, because the Lease expires anyway.
-        """
+        """A failure is only logged, because the Lease expires anyway."""
         # A job that was forked from this process must not release its parent's Lease.
         if os.getpid() != self._pid:
             return
@@ -267,8 +229,6 @@ class Lock:
                 log.info("nothing to release: %s", error.message)
             except ExpandError as error:
                 log.warning("the lock was not released and expires by itself: %s", error.message)
-            else:
-                log.debug("released the lock of run %s", self.run)
             self._lost_reason = self._lost_reason or "it was released"
 
     @property
@@ -291,7 +251,7 @@ class Lock:
             try:
                 self._update(rules.build_renewed)
             except LockLostError as error:
-                self._mark_lost(error.message)
+                self._lost_reason = error.message
             except ExpandError as error:
                 # API servers and their proxy restart while nodes are added, so try again later.
                 self._log_failed_renewal(error, age_s)
@@ -318,21 +278,12 @@ class Lock:
         )
 
     def _mark_lost_if_expired(self) -> None:
-        """Mark the lock as lost if, by this process's clock, the Lease was not renewed in time.
-
-        This is final, even if the API server later accepts a renewal.
-        """
+        """This is final, even if the API server later accepts a renewal."""
         now = self._clock.monotonic()
-        if self._lost_reason:
-            return
-        if rules.has_expired(self._renewed_at, self._lease.duration, now):
+        if not self._lost_reason and rules.has_expired(self._renewed_at, self._lease.duration, now):
             error = self._renewal_error
             cause = error.message if error else "the run was busy or frozen"
-            self._mark_lost(f"it was not renewed for {now - self._renewed_at:.0f} s: {cause}")
-
-    def _mark_lost(self, reason: str) -> None:
-        self._lost_reason = reason
-        log.debug("run %s lost the lock: %s", self.run, reason)
+            self._lost_reason = f"it was not renewed for {now - self._renewed_at:.0f} s: {cause}"
 
     def _update(self, build_body: Callable[[Lease, str], RawLease]) -> None:
         """Update the Lease, retrying on conflicts. Raise LockLostError if we no longer hold it."""
@@ -348,7 +299,6 @@ class Lock:
                 return
             # Either another client changed the Lease, or we did and the response was lost. What
             # matters is who the stored holder is.
-            log.debug("the Lease has changed since our last write; reading it again")
             stored = rules.parse_lease(self._leases.get())
             if stored is None:
                 raise LockLostError("another client deleted the Lease", hint=STATUS_HINT)

@@ -57,19 +57,15 @@ class LeaseHolder:
 
     # Unique to the process. It is stored as the Lease's holderIdentity.
     identity: str
-    # For display only.
     host: str
-    # For display only.
     user: str
     # The run ID. If it is empty, the next ID is assigned when the Lease is acquired.
     run: str
-    # The command and its nodes, for display only.
     command: str
     # Lets other processes on the same host detect that the holder has exited. May be empty.
     process: str = ""
 
     def annotations(self) -> dict[str, str | None]:
-        """Return the annotations that describe this holder. None removes an annotation."""
         return {
             HOST_ANNOTATION: self.host,
             USER_ANNOTATION: self.user,
@@ -87,17 +83,14 @@ class Lease:
     holder: str
     # The fencing token, which increases with every new holder. It is stored as leaseTransitions.
     epoch: int
-    # When the Lease was acquired, by the holder's clock.
+    # These two times are by the holder's clock.
     acquired: str
-    # When the Lease was last renewed, by the holder's clock.
     renewed: str
-    # The lease duration in seconds.
     duration: float
     # The object's uid and resourceVersion.
     version: tuple[str, str]
     # The ID of the holder's run or, if the Lease is free, of the last run.
     run: str
-    # The holder's command and its nodes.
     command: str
     user: str
     host: str
@@ -105,7 +98,6 @@ class Lease:
     process: str
     # Who asked the holder to stop.
     stop: str
-    # The complete object.
     stored: RawLease = field(compare=False)
 
     @classmethod
@@ -145,7 +137,6 @@ class Lease:
 
 
 def parse_lease(stored: RawLease | None) -> Lease | None:
-    """Parse the API server's response, which is None if the Lease does not exist."""
     return None if stored is None else Lease.from_stored(stored)
 
 
@@ -153,43 +144,28 @@ def parse_lease(stored: RawLease | None) -> Lease | None:
 class RenewalWatch:
     """Tracks how long this process has seen the Lease unchanged, to detect that it has expired."""
 
-    # Identifies the last observed state of the Lease.
     fingerprint: tuple[object, ...] = ()
     # When that state was first observed, by the candidate's monotonic clock.
     since: float = 0.0
 
     def observe(self, lease: Lease, now: float) -> RenewalWatch:
-        """Return the watch updated with a Lease that was read at the monotonic time ``now``.
-
-        Any write counts as a renewal, because the holder's clock may jump back and repeat a time.
-        """
+        """Any write counts as a renewal, because the holder's clock may repeat a time."""
         fingerprint = (lease.version, lease.holder, lease.epoch, lease.renewed)
-        if fingerprint == self.fingerprint:
-            return self
-        return RenewalWatch(fingerprint, now)
+        return self if fingerprint == self.fingerprint else RenewalWatch(fingerprint, now)
 
     def can_take(self, lease: Lease, identity: str, now: float) -> bool:
-        """Return whether the last observed Lease is free, expired or held by ``identity``."""
         return lease.holder in ("", identity) or now - self.since > lease.duration
 
 
 def has_expired(renewed_at: float, duration: float, now: float) -> bool:
-    """Return whether the holder of the Lease has gone too long without renewing it to continue.
-
-    That is the case after 90% of ``duration``. ``renewed_at`` is when the last successful renewal
-    was sent. It and ``now`` are times on the holder's monotonic clock.
-    """
+    """``renewed_at`` is when the last successful renewal was sent, by the monotonic clock."""
     return now - renewed_at >= SAFE_DURATION_FRACTION * duration
 
 
 def build_acquired(
     lease: Lease | None, claim: LeaseHolder, timestamp: str, now: float, duration: int
 ) -> dict[str, Any]:
-    """Build the request body that makes the process described by ``claim`` the Lease's holder.
-
-    ``lease`` is None if the Lease does not exist yet. ``now`` is in seconds since 1970, and
-    ``timestamp`` is the same time in the API's format.
-    """
+    """``now`` is in seconds since 1970, and ``timestamp`` the same time in the API's format."""
     if lease is not None and lease.holder == claim.identity:
         # An earlier request succeeded, but its response was lost.
         return build_renewed(lease, timestamp)
@@ -220,11 +196,7 @@ def build_renewed(lease: Lease, timestamp: str) -> dict[str, Any]:
 
 
 def build_released(lease: Lease, timestamp: str) -> dict[str, Any]:
-    """Build the request body that releases the Lease, so that any process can acquire it.
-
-    The fencing token (``leaseTransitions``) and the run ID are retained, so that the next holder
-    can choose higher ones.
-    """
+    """The fencing token and the run ID stay, so that the next holder can choose higher ones."""
     spec = {"holderIdentity": None, "renewTime": timestamp}
     removed = (
         HOST_ANNOTATION,
@@ -237,20 +209,14 @@ def build_released(lease: Lease, timestamp: str) -> dict[str, Any]:
 
 
 def build_stop_request(lease: Lease, requested_by: str) -> dict[str, Any]:
-    """Build the request body that asks the holder to stop.
-
-    The holder sees the request when it renews the Lease before its next step.
-    """
+    """The holder sees the request when it renews the Lease before its next step."""
     return _apply_changes(lease.stored, {}, {STOP_ANNOTATION: requested_by})
 
 
 def _apply_changes(
     stored: RawLease, spec: Mapping[str, object], annotations: Mapping[str, str | None]
 ) -> dict[str, Any]:
-    """Return a copy of the Lease with these fields changed. None removes an annotation.
-
-    The copy keeps the resourceVersion, which makes the write a compare-and-swap.
-    """
+    """None removes an annotation. The resourceVersion makes the write a compare-and-swap."""
     metadata = stored.get("metadata") or {}
     merged = {**(metadata.get("annotations") or {}), **annotations}
     remaining = {key: value for key, value in merged.items() if value is not None}

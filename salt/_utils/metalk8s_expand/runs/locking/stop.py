@@ -5,7 +5,6 @@ The request is an annotation on the Lease, so it can come from any host.
 
 from __future__ import annotations
 
-import logging
 from typing import TypedDict
 
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
@@ -17,15 +16,12 @@ from metalk8s_expand.runs.locking.holder import HolderWatch, has_ended, is_alive
 from metalk8s_expand.runs.locking.lock import FOLLOW_HINT, STATUS_HINT
 from metalk8s_expand.runs.locking.rules import Lease
 
-log = logging.getLogger(__name__)
-
 MAX_WRITE_ATTEMPTS = 10
 
 
 class StopResult(TypedDict):
-    # The ID of the run that was asked to stop, or None if no run is active.
+    # These two are None if no run is active.
     run: str | None
-    # A description of the lock's holder, or None if no run is active.
     holder: str | None
     # False if the run may still be finishing its current steps.
     ended: bool
@@ -34,10 +30,7 @@ class StopResult(TypedDict):
 def request_stop(
     leases: LeaseClient, requested_by: str, wait_s: float = 0.0, *, clock: Clock
 ) -> StopResult:
-    """Ask the active run to stop, and wait up to ``wait_s`` seconds for it.
-
-    Raises DeadlineError if the run does not end in time.
-    """
+    """Raises DeadlineError if the run does not end within ``wait_s``, unless that is 0."""
     # Store the request even if the last renewal seems too old: the holder's clock may be behind.
     lease = _store_request(leases, requested_by)
     if lease is not None and wait_s:
@@ -59,21 +52,14 @@ def render_stop(result: StopResult) -> str:
 
 
 def _store_request(leases: LeaseClient, requested_by: str) -> Lease | None:
-    """Annotate the Lease with a stop request, unless it already has one.
-
-    Return the Lease as it was read before the update, or None if it is free or its holder has
-    exited.
-    """
+    """Return the Lease as it was before, or None if it is free or its holder has exited."""
 
     def write() -> Lease | None:
         lease = rules.parse_lease(leases.get())
         if lease is None or not lease.holder or has_ended(lease.process):
             return None
-        if lease.stop:
-            return lease
-        if leases.update(rules.build_stop_request(lease, requested_by)) is None:
+        if not lease.stop and leases.update(rules.build_stop_request(lease, requested_by)) is None:
             raise ConflictError("the Lease was deleted", code="lease-conflict", hint=STATUS_HINT)
-        log.debug("asked run %s to stop", lease.run)
         return lease
 
     error = ConflictError(
@@ -100,10 +86,7 @@ def _wait_for_release(leases: LeaseClient, lease: Lease, timeout_s: float, clock
     wait = Wait(
         f"the run {lease.run} to stop",
         timeout_s,
-        hint=Hint(
-            "it stops after its current steps, and a deployment may take minutes. Follow it: ",
-            FOLLOW_HINT,
-        ),
+        hint=Hint("it stops after its current steps; follow it: ", FOLLOW_HINT),
         log=f"/var/log/salt/master on {lease.host}",
         error=DeadlineError,
         code="stop-timeout",

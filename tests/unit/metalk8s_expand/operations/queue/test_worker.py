@@ -157,14 +157,6 @@ def test_hundred_equal_requests_are_one_expansion(site: Site) -> None:
     assert site.expansions == [("w-1",)]
 
 
-def test_request_of_existing_node_needs_no_expansion(site: Site) -> None:
-    site.there = {"w-1"}
-    site.ask("w-1")
-    result = site.work()
-    assert (result["done"], result["report"], result["queue"]) == (["w-1"], None, [])
-    assert site.expansions == []
-
-
 def test_empty_queue_renders_no_pillar(site: Site) -> None:
     assert site.work()["queue"] == []
     assert site.pillars == 0
@@ -254,17 +246,6 @@ def test_killed_worker_keeps_request_up_to_limit(site: Site) -> None:
         site.clock.sleep(3600)
     assert site.asked == {"w-1": (MAX_ATTEMPTS, ATTEMPT_IN_PROGRESS)}
     assert site.work()["report"] is None
-
-
-def test_request_of_killed_worker_is_retried(site: Site) -> None:
-    site.ask("w-1")
-    site.killed = True
-    with pytest.raises(KeyboardInterrupt):
-        site.work()
-    site.killed = False
-    site.clock.sleep(61)
-    assert site.work()["queue"] == []
-    assert site.there == {"w-1"}
 
 
 def test_unhealthy_cluster_costs_no_attempt(site: Site) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import mock
 import pytest
 
-from metalk8s_expand.commands import exclusive_run
+from metalk8s_expand.commands import lifecycle
 from metalk8s_expand.operations.preflight import hosts, trials
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.runs.steps import HOST_CHECKS
@@ -82,7 +82,7 @@ class TestNothingChanges:
         command = scenario.set_up(cluster)
         busy = {scenario.new if is_new_node else "cp-2": "job 44"}
         before = cluster.changes
-        with mock.patch.object(exclusive_run, "_wait_for_earlier_jobs", return_value=busy):
+        with mock.patch.object(lifecycle, "_wait_for_earlier_jobs", return_value=busy):
             assert cluster.run(command)["retcode"] == 9
         assert cluster.changes == before
 
@@ -406,8 +406,6 @@ def test_report_has_the_time_of_the_host_checks(cluster, scenario):
 
 def test_report_names_the_job_that_was_killed(cluster):
     command = ADD_FIRST.set_up(cluster)
-    with mock.patch.object(
-        exclusive_run, "_wait_for_earlier_jobs", return_value={"cp-1": "job 44"}
-    ):
+    with mock.patch.object(lifecycle, "_wait_for_earlier_jobs", return_value={"cp-1": "job 44"}):
         report = cluster.run(command)
     assert any("job 44" in note for note in report["notes"])
