@@ -19,8 +19,8 @@ from metalk8s_expand.cluster.etcd.snapshot_policy import SnapshotSettings
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.commands.remove_node import RemoveNode
-from metalk8s_expand.operations.registration import node_registration, ownership_record
-from metalk8s_expand.operations.registration.ownership_store import has_record
+from metalk8s_expand.operations.registration import ownership_record
+from metalk8s_expand.operations.registration.ownership_store import has_record, load_records
 from metalk8s_expand.operations.removal import etcd_steps, host_reset
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.operations.removal.request import RemovalOptions, RemovalRequest
@@ -252,7 +252,7 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
                 assert calls == ["stop_api_server", "reset"]
                 assert sorted(voters(others[0])) == sorted(host.name for host in others)
                 assert cluster.node(leaving.name) is None
-                assert list(node_registration.observe(cluster).owned) == ["other"]
+                assert list(load_records(cluster, None)[0]) == ["other"]
                 assert not has_record(cluster, leaving.name)
                 again = remove(RemovalOptions())
                 assert again["unchanged"]

@@ -88,7 +88,14 @@ class TestDeclare:
         assert "# boot is not described" in result["yaml"]
         assert yaml.safe_load(result["yaml"]) == result["declaration"]
         assert cluster.run("declare w-2,w-1")["retcode"] == 5
-        assert cluster.run("declare w-9")["retcode"] == 2
+
+    def test_names_and_globs_select_nodes(self, cluster):
+        declared = cluster.run("declare infra-*,w-1")["declaration"]["metalk8s_expand"]
+        error = cluster.run("declare w-1,w-9,x-*")["error"]
+
+        assert sorted(declared["nodes"]) == ["infra-1", "w-1"]
+        assert (error["code"], error["retcode"]) == ("no-matching-node", 2)
+        assert [problem["value"] for problem in error["problems"]] == ["w-9", "x-*"]
 
     def test_profile_and_key_directory_of_the_pillar_are_used(self, cluster):
         cluster.node("w-1")["metadata"]["annotations"][SSH + "key-path"] = (

@@ -10,12 +10,10 @@ from dataclasses import dataclass
 
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes import health, roles, termination
-from metalk8s_expand.cluster.nodes.health import is_deployed
 from metalk8s_expand.cluster.nodes.manifest import Change
 from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
 from metalk8s_expand.cluster.nodes.presence import Presence
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.cluster.nodes.termination import is_terminating
 from metalk8s_expand.cluster.workloads import drain_rules, placement
 from metalk8s_expand.deployments.cluster_wide import versions
 from metalk8s_expand.platform.console.formatting import format_count, format_first_names
@@ -45,52 +43,60 @@ def find_blocker(
     known_blocker: Notice | None = None,
     changing_roles: Collection[str] = (),
 ) -> Notice | None:
-    """Return why an existing Node must not be changed to match its pillar entry, or None.
+    """Return why an existing Node must not be changed to match its declaration.
 
-    If a Node is Ready at another address, its name belongs to a different host. ``known_blocker``
-    replaces the general message for that case. ``changing_roles`` may differ, because the caller
-    also installs or removes their components.
+    ``known_blocker`` replaces the message about another address, which the caller may have
+    recognized from the node's etcd member. ``changing_roles`` may differ, because the caller also
+    installs or removes their components.
     """
-    if roles.BOOTSTRAP in roles.parse_roles(get_labels(node_obj)):
+    if roles.has_role(node_obj, roles.BOOTSTRAP):
         return to_notice(f"{node.name} is the bootstrap node: remove it from the declaration")
     if termination.is_terminating(node_obj):
         return termination.explain(node_obj, node)
-    if not is_deployed(node_obj):
+    if not health.is_deployed(node_obj):
         return None
-    return (
-        versions.explain_relabeling(node, node_obj)
-        or _explain_address_change(node, node_obj, known_blocker)
-        or _explain_role_change(node, node_obj, changing_roles)
-    )
+    if relabeling := versions.explain_relabeling(node, node_obj):
+        return relabeling
+    if moved := _explain_address_change(node, node_obj):
+        return known_blocker or moved
+    return _explain_role_change(node, node_obj, changing_roles)
 
 
-def _explain_address_change(
-    node: NodeSpec, node_obj: NodeObject, known_blocker: Notice | None
+def find_patch_blocker(
+    node: NodeSpec,
+    node_obj: NodeObject,
+    changes: Sequence[Change],
+    added_roles: Collection[str],
+    list_pods: ListPods,
+    may_stop: Callable[[PodObject], bool],
 ) -> Notice | None:
-    internal_ips = list_internal_ips(node_obj)
-    has_moved = (
-        bool(internal_ips and node.address) and canonicalize(node.address) not in internal_ips
-    )
-    if has_moved and not health.find_ready_problems(node_obj):
-        # After a host changes its address, its kubelet keeps the Node Ready. The caller may have
-        # recognized that case from the node's etcd member, and then passes a better message.
-        repair = node.replace_commands() if node.is_etcd else node.command(redeploy=True)
-        message = Hint(
-            f"{node.name} is deployed and Ready at {', '.join(internal_ips)}, but declared at"
-            f" {node.address}: correct the address, or choose another name for a new node; if"
-            " the host's address has changed, run on that host: ",
-            Command("systemctl stop kubelet"),
-            "; wait a minute until the Node is not Ready, and then run: ",
-            repair,
-        )
-        if not node.arguments:
-            message = Hint(
-                message,
-                "; if a new host is to replace it: ",
-                build_command("replace_node", node.name),
-            )
-        return known_blocker or to_notice(message)
+    """Check the Node as it is just before the patch. Its roles decide what runs on the node."""
+    changes_roles = changes and set(roles.parse_roles(get_labels(node_obj))) != set(node.roles)
+    blocker = find_blocker(node, node_obj, changing_roles=added_roles) if changes_roles else None
+    if blocker := blocker or versions.explain_relabeling(node, node_obj):
+        return blocker
+    displaced = SchedulingChange.create(node, node_obj, changes).find_displaced(list_pods)
+    if pods := [pod for pod in displaced if not may_stop(pod)]:
+        return to_notice(Hint(describe_displaced(pods), "; to drain them first: ", node.command()))
     return None
+
+
+def _explain_address_change(node: NodeSpec, node_obj: NodeObject) -> Notice | None:
+    """A Node that is Ready at another address belongs to another host, unless that has moved."""
+    addresses = list_internal_ips(node_obj)
+    has_moved = addresses and node.address and canonicalize(node.address) not in addresses
+    if not has_moved or health.find_ready_problems(node_obj):
+        return None
+    message = Hint(
+        f"{node.name} is deployed and Ready at {', '.join(addresses)}, but declared at"
+        f" {node.address}: correct the address or the name; if the host has moved, run on it: ",
+        Command("systemctl stop kubelet"),
+        "; once the Node is not Ready, run: ",
+        node.replace_commands() if node.is_etcd else node.command(redeploy=True),
+    )
+    if not node.arguments:
+        message = Hint(message, "; if a new host is to replace it: ", format_replacement(node))
+    return to_notice(message)
 
 
 def _explain_role_change(
@@ -98,20 +104,16 @@ def _explain_role_change(
 ) -> Notice | None:
     current = roles.parse_roles(get_labels(node_obj))
     added = roles.subtract_core_roles(health.list_added_roles(node, node_obj), changing_roles)
-    removed = roles.subtract_core_roles(current, [*node.roles, *changing_roles])
     difference = (
         f"{node.name} is deployed with the roles {', '.join(current) or 'none'},"
         f" but declared with {', '.join(node.roles)}"
     )
-    if removed:
+    if removed := roles.subtract_core_roles(current, [*node.roles, *changing_roles]):
         # With the added roles, the declaration would be rejected for lack of ``redeploy``.
         keep = _format_declaration({*node.roles, *removed}.difference(added))
         return _describe_removed_roles(node, difference, removed, keep)
     if added:
-        message = Hint(
-            f"{difference}. To add {', '.join(added)}: ",
-            node.command(redeploy=True),
-        )
+        message = Hint(f"{difference}. To add {', '.join(added)}: ", node.command(redeploy=True))
         return Notice(REDEPLOY_REQUIRED_CODE, message, node.name)
     return None
 
@@ -181,13 +183,16 @@ class SchedulingChange:
 
         kept = [taint for taint in get_taints(node_obj) if not is_changed(taint)]
         added = filter(is_changed, (taint.as_dict() for taint in node.taints))
-        return cls(node_obj, _build_node(node_obj, labels, [*kept, *added]))
+        after = node_obj.copy()
+        after["metadata"] = {**node_obj["metadata"], "labels": labels}
+        after["spec"] = {**node_obj.get("spec", {}), "taints": [*kept, *added]}
+        return cls(node_obj, after)
 
     @property
     def may_displace(self) -> bool:
         """Whether any Pod could be affected. Even a new label can break a node affinity."""
         is_relabeled = get_labels(self.before) != get_labels(self.after)
-        return is_deployed(self.before) and bool(is_relabeled or self._evicting_taints)
+        return health.is_deployed(self.before) and bool(is_relabeled or self._evicting_taints)
 
     @property
     def only_drops_labels(self) -> bool:
@@ -212,20 +217,10 @@ class SchedulingChange:
 
     def find_displaced(self, list_pods: ListPods) -> list[PodObject]:
         pods = list_pods(get_name(self.before)) if self.may_displace else ()
-        return [pod for pod in pods if self.displaces(pod) and not is_terminating(pod)]
+        return [pod for pod in pods if self.displaces(pod) and not termination.is_terminating(pod)]
 
 
 def describe_displaced(pods: Sequence[PodObject]) -> str:
     names = sorted(sanitize(drain_rules.format_pod_name(pod)) for pod in pods)
     count = format_count(len(names), "Pod")
     return f"its new labels or taints displace {count}: {format_first_names(names)}"
-
-
-def _build_node(
-    node_obj: NodeObject, labels: dict[str, str], taints: list[TaintData]
-) -> NodeObject:
-    return {
-        **node_obj,
-        "metadata": {**node_obj["metadata"], "labels": labels},
-        "spec": {**node_obj.get("spec", {}), "taints": taints},
-    }

@@ -1,13 +1,12 @@
 """The ownership record: which labels and taints this project has set on a Node.
 
-When a label or taint is no longer declared in the pillar, it is removed from the Node only if this
-project set it. That information cannot be kept on the Node itself, because its kubelet may rewrite
-annotations and field managers. So each Node that needs a record has a ConfigMap of the same name,
-containing one line of JSON: ``{"labels": [keys], "taints": ["key:effect"], "uid": UID}``.
+A label or taint that leaves the declaration is only removed from the Node if this project set it.
+The Node cannot hold that information, because its kubelet may rewrite annotations and field
+managers. So each Node that needs a record has a ConfigMap of the same name, with one line of JSON:
+``{"labels": [keys], "taints": ["key:effect"], "uid": UID}``.
 
-A Node that is deleted and recreated gets a new UID, and the old record no longer applies to it. The
-exception is taints that are still declared, because the deployment configures the kubelet to set
-those when it creates the Node.
+A record does not apply to a recreated Node, which has another UID. Taints that are still declared
+are the exception, because the deployment configures the kubelet to set them on a Node it creates.
 """
 
 from __future__ import annotations
@@ -26,68 +25,44 @@ from metalk8s_expand.platform.sanitize import sanitize
 # An RBAC Role cannot name the ConfigMaps of future Nodes, so they get a namespace of their own.
 NAMESPACE = "metalk8s-expand-owned"
 KEY = "owned"
-# The namespace and name of the legacy ConfigMap, in which the first release stored all records.
+# The namespace and name of the ConfigMap in which the first release stored all records.
 LEGACY_CONFIG_MAP = ("kube-system", "metalk8s-expand-owned")
 EMPTY_RECORD = "{}"
 
 
-def build_final_record(node: NodeSpec, observed: NodeObject, recorded: OwnedFields) -> OwnedFields:
-    """Return which labels and taints to record as ours once the Node matches its pillar entry.
+def build_records(
+    node: NodeSpec, observed: NodeObject, recorded: OwnedFields
+) -> tuple[OwnedFields, OwnedFields]:
+    """Return the record for the time in which the ``observed`` Node changes, and the final one.
 
-    ``observed`` is the Node before the change, and ``recorded`` is its current record. Labels and
-    taints that someone else had already set to the declared value are omitted, so they stay on the
-    Node if they are later removed from the pillar.
+    The first lists both the old and the new fields, so that an interruption loses track of none.
+    What someone else has already set to the declared value does not become ours.
     """
     owned = recorded.restrict_to(observed)
     owned_taints = recorded.taints if recorded.uid else owned.taints
-    current_labels = get_labels(observed)
-    current_taints = {
-        (taint.get("key"), taint.get("effect")): taint.get("value") or ""
-        for taint in get_taints(observed)
+    values = {
+        (each["key"], each["effect"]): each.get("value") or "" for each in get_taints(observed)
     }
-    labels = [
+    labels = {
         key
         for key, value in node.labels.items()
-        if key in owned.labels or current_labels.get(key) != value
-    ]
-    taints = []
+        if key in owned.labels or get_labels(observed).get(key) != value
+    }
+    taints = set()
     for taint in node.taints:
         identity = (taint.key, taint.effect)
-        # The NoSchedule taints of the core roles are recognized by their keys and need no record.
-        if taint.effect == roles.NO_SCHEDULE and roles.is_core_role_key(taint.key):
-            continue
-        if identity in owned_taints or current_taints.get(identity) != taint.value:
-            taints.append(identity)
-    return _build_record(labels, taints, get_uid(observed))
+        # The NoSchedule taints of the core roles are recognized by their keys.
+        is_role = taint.effect == roles.NO_SCHEDULE and roles.is_core_role_key(taint.key)
+        if not is_role and (identity in owned_taints or values.get(identity) != taint.value):
+            taints.add(identity)
+    interim = build_record(owned.labels | labels, owned.taints | taints, get_uid(observed))
+    return interim, build_record(labels, taints, get_uid(observed))
 
 
-def build_interim_record(
-    node: NodeSpec, observed: NodeObject, recorded: OwnedFields
-) -> OwnedFields:
-    """Return which labels and taints to record as ours before the Node is changed.
-
-    These are both the ones already recorded and the ones about to be set, so that an interrupted
-    run loses track of none.
-    """
-    current = recorded.restrict_to(observed)
-    final = build_final_record(node, observed, recorded)
-    return _build_record(
-        current.labels | final.labels, current.taints | final.taints, get_uid(observed)
-    )
-
-
-def is_outdated(node: NodeSpec, observed: NodeObject, recorded: OwnedFields) -> bool:
-    """Return whether a record lists something that is no longer declared, or has another UID."""
-    if recorded == NOTHING_OWNED:
-        return False
-    declared_taints = {(taint.key, taint.effect) for taint in node.taints}
-    is_still_declared = recorded.labels <= node.labels.keys() and recorded.taints <= declared_taints
-    return not is_still_declared or recorded.uid != get_uid(observed)
-
-
-def bind_to_uid(owned: OwnedFields, observed: NodeObject) -> OwnedFields:
-    """Tie a record to a Node, whose UID is not known until it has been created."""
-    return _build_record(owned.labels, owned.taints, get_uid(observed))
+def build_record(labels: Iterable[str], taints: Iterable[TaintIdentity], uid: str) -> OwnedFields:
+    """An empty record is ``NOTHING_OWNED``, which has no UID."""
+    record = OwnedFields(frozenset(labels), frozenset(taints), uid)
+    return record if record.labels or record.taints else NOTHING_OWNED
 
 
 def serialize(owned: OwnedFields) -> str:
@@ -98,43 +73,25 @@ def serialize(owned: OwnedFields) -> str:
     return json.dumps(fields, separators=(",", ":"))
 
 
-def parse(name: str, line: str, shared: bool = False) -> OwnedFields:
-    """Raise SettingsError if it is corrupt. ``shared`` lines are from the legacy ConfigMap."""
+def parse(name: str, line: str, is_legacy: bool = False) -> OwnedFields:
+    """Raise SettingsError if the line is corrupt."""
     try:
         fields = json.loads(line)
-        taints = [_parse_taint_identity(taint) for taint in fields.get("taints", [])]
-        labels = [_require_string(label) for label in fields.get("labels", [])]
-        return _build_record(labels, taints, _require_string(fields.get("uid", "")))
+        labels, uid = fields.get("labels", []), fields.get("uid", "")
+        if not all(isinstance(each, str) for each in (*labels, uid)):
+            raise TypeError(line)
+        taints = (taint.rsplit(":", 1) for taint in fields.get("taints", []))
+        return build_record(labels, [(key, effect) for key, effect in taints], uid)
     except (ValueError, TypeError, AttributeError) as error:
-        namespace, config_map = LEGACY_CONFIG_MAP if shared else (NAMESPACE, name)
-        verb = "edit" if shared else "delete"
+        namespace, config_map = LEGACY_CONFIG_MAP if is_legacy else (NAMESPACE, name)
+        verb = "edit" if is_legacy else "delete"
         raise SettingsError(
-            f"the entry of this Node in ConfigMap {namespace}/{config_map}, which records the"
-            f" labels and taints that were set, cannot be read: {sanitize(line)!r}",
+            f"the record of this Node's labels and taints in ConfigMap {namespace}/{config_map}"
+            f" cannot be read: {sanitize(line)!r}",
             code="ownership-record-corrupt",
             node=name,
             hint=Hint(
-                "delete the entry, on the bootstrap node: ",
+                "delete that entry, which does not change the Node, on the bootstrap node: ",
                 Command(f"kubectl -n {namespace} {verb} configmap {config_map}"),
-                "; the Node keeps its labels and taints",
             ),
         ) from error
-
-
-def _build_record(labels: Iterable[str], taints: Iterable[TaintIdentity], uid: str) -> OwnedFields:
-    """An empty record is ``NOTHING_OWNED``, which has no UID."""
-    record = OwnedFields(frozenset(labels), frozenset(taints), uid)
-    return record if record.labels or record.taints else NOTHING_OWNED
-
-
-def _parse_taint_identity(taint: object) -> TaintIdentity:
-    key, colon, effect = _require_string(taint).rpartition(":")
-    if not colon:
-        raise ValueError(taint)
-    return key, effect
-
-
-def _require_string(value: object) -> str:
-    if not isinstance(value, str):
-        raise TypeError(value)
-    return value

@@ -1,31 +1,21 @@
-"""The request and the plan of a replacement, and what its new node will lack."""
+"""The request and the plan of a replacement."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import Any, ClassVar, Literal, TypedDict
+from dataclasses import dataclass
+from typing import Any, ClassVar
 
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member, format_peer_url
-from metalk8s_expand.cluster.etcd.quorum import FaultTolerance
-from metalk8s_expand.cluster.nodes import manifest, roles
-from metalk8s_expand.cluster.nodes.manifest import OwnedFields
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
-from metalk8s_expand.cluster.workloads.loss_rules import Loss, LossCode, format_name
+from metalk8s_expand.cluster.workloads.loss_rules import Loss
 from metalk8s_expand.operations.expansion.planning.plan import ExpansionPreview, Plan
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
 from metalk8s_expand.operations.removal.request import RemovalOptions
 from metalk8s_expand.operations.replacement.rules import Observation, Order
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.kubernetes.objects import (
-    NodeObject,
-    TaintData,
-    get_labels,
-    get_taints,
-    get_uid,
-)
+from metalk8s_expand.platform.kubernetes.objects import get_uid
 from metalk8s_expand.platform.messages import (
     Command,
     Notice,
@@ -38,22 +28,9 @@ from metalk8s_expand.runs.options import collect_arguments
 from metalk8s_expand.runs.plans import BasePlan, Decision, SavedPlan
 from metalk8s_expand.runs.steps import StepName
 
-# Such taints reflect the state of one machine, such as being unreachable.
-CONDITION_TAINT_PREFIXES = ("node.kubernetes.io/", "node.scality.com/")
-
-StageAction = Literal["start", "add", "remove"]
-
-STAGE_ACTIONS: Mapping[Order, tuple[StageAction, ...]] = {
-    Order.ADD_FIRST: ("start", "add", "remove"),
-    Order.REMOVE_FIRST: ("start", "remove", "add"),
-    Order.ADD_ONLY: ("start", "add"),
-}
-
 
 @dataclass(frozen=True)
 class ReplacementOptions(RemovalOptions):
-    """The options of ``replace_node``."""
-
     # See ``ExpandOptions``.
     probe: bool | None = None
 
@@ -82,104 +59,6 @@ class ReplacementRequest:
 
 
 @dataclass(frozen=True)
-class Losses:
-    """What the old Node has, and the new one will not."""
-
-    roles: Sequence[str] = ()
-    labels: Mapping[str, str] = field(default_factory=dict)
-    # In the notation of kubectl: KEY=VALUE:EFFECT.
-    taints: Sequence[str] = ()
-
-    def describe(self, new_name: str) -> list[Notice]:
-        """Return a warning about the roles and one about the labels."""
-        labels = [f"{key}={value}" for key, value in self.labels.items()]
-        kinds = (
-            ("roles-not-kept", "roles", self.roles),
-            ("labels-not-kept", "labels", labels),
-        )
-        return [
-            Notice(
-                code,
-                f"the replacement does not get these {noun} of the old node: {', '.join(items)};"
-                f" to keep them, declare them for {new_name}, unless an agent maintains them",
-            )
-            for code, noun, items in kinds
-            if items
-        ]
-
-    def list_taints(self, old_name: str, new_name: str) -> tuple[Loss, ...]:
-        """Without its taint, a dedicated node takes any Pod."""
-        return tuple(
-            Loss(
-                LossCode.CLUSTER,
-                old_name,
-                f"taint:{format_name(re.split('[=:]', taint)[0])}",
-                f"The new {new_name}",
-                f"lacks the taint {taint}",
-                "declare it, or the node takes any Pod",
-            )
-            for taint in self.taints
-        )
-
-
-def find_losses(observed: Observation, dropped: OwnedFields, new_node: NodeObject | None) -> Losses:
-    """Compare the old Node with the new node's declaration, and with its Node if that exists.
-
-    ``dropped`` are fields whose absence from the declaration is the operator's own edit.
-    """
-    old_node = observed.node or {}
-    kept_labels = {
-        **get_labels(new_node or {}),
-        **manifest.build_desired_labels(observed.new),
-    }
-    ignored = {*roles.format_label_keys(roles.CORE), *dropped.labels}
-    labels = {
-        sanitize(key): sanitize(value)
-        for key, value in sorted(get_labels(old_node).items())
-        if key not in ignored
-        and value != kept_labels.get(key)
-        and not manifest.is_routine_label(key, value)
-    }
-
-    declared_taints = [taint.as_dict() for taint in observed.new.taints]
-    kept_taints = set(map(_format_taint, [*declared_taints, *get_taints(new_node or {})]))
-    taints = {_format_taint(taint) for taint in get_taints(old_node) if _is_custom(taint, dropped)}
-    return Losses(observed.lost_roles, labels, sorted(taints - kept_taints))
-
-
-def _is_custom(taint: TaintData, dropped: OwnedFields) -> bool:
-    key, effect = taint["key"], taint["effect"]
-    if roles.is_core_role_key(key) and effect == roles.NO_SCHEDULE:
-        return False
-    return not key.startswith(CONDITION_TAINT_PREFIXES) and (key, effect) not in dropped.taints
-
-
-def _format_taint(taint: TaintData) -> str:
-    value = f"={taint['value']}" if taint.get("value") else ""
-    return sanitize(f"{taint['key']}{value}:{taint['effect']}")
-
-
-class OldNodeData(TypedDict):
-    """What identifies the old node, apart from its name. Unknown values are None."""
-
-    # The UID of its Node.
-    uid: str | None
-    # The ID of its etcd member, in hexadecimal.
-    member: str | None
-    address: str | None
-    machine_id: str | None
-
-
-class StageData(TypedDict):
-    """The cluster at the start, or after one half of the replacement."""
-
-    action: StageAction
-    # The node that is added or removed.
-    node: str | None
-    etcd: FaultTolerance
-
-
-@dataclass(frozen=True)
 class ReplacementPlan(BasePlan):
     """The plans of both halves of a replacement, each made for the cluster that it will meet."""
 
@@ -190,11 +69,11 @@ class ReplacementPlan(BasePlan):
     # Without an old node, this has at most the cleanup that an earlier run left.
     removal: RemovalPlan
     addition: ExpansionPreview
-    losses: Losses
+    # What the old Node has, and the new one will not. A taint is written as KEY=VALUE:EFFECT.
+    lost_labels: Mapping[str, str]
+    lost_taints: Sequence[str]
     # The error that stops the run from starting.
-    rejection: ExpandError | None
-    # Notes for the report about the jobs that were killed before planning.
-    notes: tuple[Notice, ...] = ()
+    rejection: ExpandError | None = None
     kind: ClassVar[str] = "replacement"
 
     @property
@@ -203,13 +82,10 @@ class ReplacementPlan(BasePlan):
         return self.removal.has_work or bool(addition.waves or addition.deferred_work)
 
     @property
-    def preview_command(self) -> Command:
-        return self.request.preview_command
-
-    @property
-    def old_node(self) -> OldNodeData | None:
+    def old_node(self) -> dict[str, str | None]:
+        """What identifies the old node, apart from its name. It is empty if none is left."""
         if self.order is Order.ADD_ONLY:
-            return None
+            return {}
         node = self.observed.node
         member = self.observed.member or self.removal.nodes[0].inventory.member
         return {
@@ -220,21 +96,22 @@ class ReplacementPlan(BasePlan):
         }
 
     @property
-    def stages(self) -> list[StageData]:
-        new = self.observed.new
-        peer_url = format_peer_url(new.address)
+    def lost_roles(self) -> Sequence[str]:
+        has_old_node = self.order is not Order.ADD_ONLY and self.observed.node
+        return self.observed.lost_roles if has_old_node else ()
+
+    @property
+    def stages(self) -> list[dict[str, Any]]:
+        """etcd's fault tolerance at the start, and after each half."""
+        new, members = self.observed.new, list(self.observed.members)
+        url = format_peer_url(new.address)
         names = {"remove": self.request.old, "add": new.name}
-        members = list(self.observed.members)
-        stages: list[StageData] = []
-        for action in STAGE_ACTIONS[self.order]:
+        stages = []
+        for action in ("start", *self.order.actions):
             if action == "remove":
-                members = [member for member in members if member != self.observed.member]
+                members = [each for each in members if each != self.observed.member]
             elif action == "add" and new.is_etcd:
-                members = [
-                    member
-                    for member in members
-                    if peer_url not in member.peer_urls and member.name != new.name
-                ]
+                members = [m for m in members if url not in m.peer_urls and m.name != new.name]
                 members.append(Member(0, new.name, healthy=True))
             tolerance = quorum.compute_tolerance(members)
             stages.append({"action": action, "node": names.get(action), "etcd": tolerance})
@@ -242,7 +119,17 @@ class ReplacementPlan(BasePlan):
 
     @property
     def warnings(self) -> list[Notice]:
-        return self.losses.describe(self.request.new)
+        labels = [f"{key}={value}" for key, value in self.lost_labels.items()]
+        kinds = (
+            ("roles-not-kept", "roles", self.lost_roles),
+            ("labels-not-kept", "labels", labels),
+        )
+        advice = f"to keep them, declare them for {self.request.new}, unless an agent sets them"
+        return [
+            Notice(code, f"the replacement will lack these {noun}: {', '.join(items)}; {advice}")
+            for code, noun, items in kinds
+            if items
+        ]
 
     @property
     def names(self) -> set[str]:
@@ -293,11 +180,11 @@ class ReplacementPlan(BasePlan):
             "new": self.request.new,
             "order": self.order.value,
             "reason": self.reason,
-            "old": self.old_node,
+            "old": self.old_node or None,
             "stages": self.stages,
-            "lost_roles": list(self.losses.roles),
-            "lost_labels": dict(self.losses.labels),
-            "lost_taints": list(self.losses.taints),
+            "lost_roles": list(self.lost_roles),
+            "lost_labels": dict(self.lost_labels),
+            "lost_taints": list(self.lost_taints),
         }
 
     def serialize(self) -> SavedPlan:

@@ -35,6 +35,11 @@ class Order(StrEnum):
     # No old node is left. The new one is added or repaired if it needs that.
     ADD_ONLY = "add-only"
 
+    @property
+    def actions(self) -> tuple[str, ...]:
+        halves = {Order.ADD_FIRST: ("add", "remove"), Order.REMOVE_FIRST: ("remove", "add")}
+        return halves.get(self, ("add",))
+
 
 @dataclass(frozen=True)
 class Observation:
@@ -63,15 +68,11 @@ class Observation:
         return self.name == self.new.name
 
     @property
-    def reported_addresses(self) -> list[str]:
-        return list_internal_ips(self.node or {})
-
-    @property
     def old_addresses(self) -> list[str]:
         """Where the old node is, by its Node or else by what is left of it."""
         hosts = self.member.addresses if self.member else ()
         others = [host for host in (*hosts, self.unwiped_address) if host and parse_address(host)]
-        return self.reported_addresses or others
+        return list_internal_ips(self.node or {}) or others
 
     @property
     def keeps_address(self) -> bool:
@@ -161,7 +162,10 @@ def has_old_node(observed: Observation) -> bool:
 
 
 def choose_order(observed: Observation, force: bool) -> tuple[Order, str]:
-    """Return the safe order, and the reason for it."""
+    """Return the safe order, and the reason for it.
+
+    The old node's health is ignored, so that one failed request cannot get a working node wiped.
+    """
     if not has_old_node(observed):
         if observed.keeps_name and observed.is_installed(observed.name):
             return Order.ADD_ONLY, f"the declared host already is {observed.name}"
@@ -169,22 +173,14 @@ def choose_order(observed: Observation, force: bool) -> tuple[Order, str]:
             failure = observed.new_host.failure
             return Order.ADD_ONLY, f"the node is healthy, but its host was not checked: {failure}"
         return Order.ADD_ONLY, "no old node is left"
-    if reason := _find_reason_to_remove_first(observed, force):
-        return Order.REMOVE_FIRST, reason
-    return Order.ADD_FIRST, "the old node can serve until the new one works"
-
-
-def _find_reason_to_remove_first(observed: Observation, force: bool) -> str | None:
-    """Return why the old node must be removed first, or None if the new one can join first.
-
-    The old node's health is ignored, so that one failed request cannot get a working node wiped.
-    """
     if observed.keeps_host:
-        return "both nodes use the same host, which is wiped in between"
-    if observed.keeps_name or observed.keeps_address:
-        return f"both nodes have the same {'name' if observed.keeps_name else 'address'}"
-    if observed.is_leaving or termination.is_terminating(observed.node):
-        return "the removal of the old node has already begun"
-    if force:
-        return "the old node is down, and would hold up the deployment"
-    return None
+        reason = "both nodes use the same host, which is wiped in between"
+    elif observed.keeps_name or observed.keeps_address:
+        reason = f"both nodes have the same {'name' if observed.keeps_name else 'address'}"
+    elif observed.is_leaving or termination.is_terminating(observed.node):
+        reason = "the removal of the old node has already begun"
+    elif force:
+        reason = "the old node is down, and would hold up the deployment"
+    else:
+        return Order.ADD_FIRST, "the old node can serve until the new one works"
+    return Order.REMOVE_FIRST, reason

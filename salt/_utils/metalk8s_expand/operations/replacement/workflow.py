@@ -1,7 +1,4 @@
-"""Replace a node within an open run: ``plan_replacement``, and then ``execute_replacement``.
-
-Both halves run as they were planned at the start. Their steps wait for what they need.
-"""
+"""Run a replacement. ``execute_replacement`` shows its steps in order."""
 
 from __future__ import annotations
 
@@ -15,7 +12,6 @@ from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.operations.expansion import deploy, installers, waiting_hosts
 from metalk8s_expand.operations.expansion import workflow as expansion_workflow
-from metalk8s_expand.operations.expansion.planning.plan import NodePlan
 from metalk8s_expand.operations.expansion.request import ExpandOptions
 from metalk8s_expand.operations.queue.store import delete_requests
 from metalk8s_expand.operations.removal import workflow as removal_workflow
@@ -23,19 +19,12 @@ from metalk8s_expand.operations.removal.cleanup import find_remains
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
 from metalk8s_expand.operations.removal.planning.planner import discover_and_plan
-from metalk8s_expand.operations.replacement import planner
 from metalk8s_expand.operations.replacement.plan import ReplacementPlan, ReplacementRequest
+from metalk8s_expand.operations.replacement.planner import compute_plan
 from metalk8s_expand.operations.replacement.rules import Observation, Order
+from metalk8s_expand.platform import errors
 from metalk8s_expand.platform.clock import Wait, retry_until, run_task, wait_until
-from metalk8s_expand.platform.errors import (
-    ConflictError,
-    DeployError,
-    ExpandError,
-    LockedError,
-    PreflightError,
-    UnreachableError,
-    raise_if_error,
-)
+from metalk8s_expand.platform.errors import raise_if_error
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_uid
 from metalk8s_expand.platform.messages import Hint, Notice, build_command, to_notice
 from metalk8s_expand.platform.salt import capacity
@@ -48,117 +37,107 @@ from metalk8s_expand.runs.reports.storage import read_cluster_state
 HANDOVER_TIMEOUT_S = 30.0
 
 
-def plan_replacement(
+def execute_replacement(
     run: RunContext, settings: Settings, request: ReplacementRequest
-) -> ReplacementPlan:
-    """Plan the replacement, and raise if either half must not start."""
-    _ensure_not_busy(run, request.new)
+) -> Iterator[OperationResult]:
+    """Yield the result of each half. The second needs the first to succeed."""
+    started, notes = run.clock.now(), []
+    plan = _plan(run, settings, request)
+    if request.old in run.busy and plan.order is not Order.ADD_ONLY:
+        approvals.begin(run, settings, plan, request.options.plan)
+        # An earlier run's jobs keep changing the old node until they are killed.
+        notes.append(orphaned_jobs.kill_jobs(run, request.old))
+        plan = _plan(run, settings, request)
+    with run.keep_alive(interruptible=True):
+        resumption = waiting_hosts.Resumption(run, settings, plan.addition.plan)
+        raise_if_error(resumption.finish(plan.addition.hosts).error())
+    removes_first, old = plan.order is Order.REMOVE_FIRST, plan.observed
+    if removes_first and old.presence.is_deployed and not (request.options.force or old.is_leaving):
+        _ensure_new_host_passes(run, settings, plan)
+
+    for warning in plan.warnings:
+        run.progress(request.old, "warning", warning)
+    phases = PhaseLog(run.clock.now)
+    phases.record(PhaseName.PLANNING, started)
+    with run.keep_alive(interruptible=True):
+        cluster_before = read_cluster_state(run.cluster)
+    approvals.begin(run, settings, plan, request.options.plan)
+    removal_workflow.record_intents(run, settings, plan.removal, staying=[request.new])
+
+    first = _remove(run, settings, plan) if removes_first else _add(run, settings, plan)
+    first = replace(first, cluster_before=cluster_before, phases=[*phases.as_list(), *first.phases])
+    first = first.with_details({"replacement": {**plan.summarize(), "digest": plan.digest}})
+    yield first.with_notes(*notes, *plan.warnings)
+    # Once the old node is gone, a failed cleanup must not keep its replacement out.
+    if not first.report.ok and "removed" not in first.details:
+        return
+
+    if removes_first:
+        second = _add(run, settings, plan, first.report.snapshot)
+    else:
+        second = _remove(run, settings, plan)
+    if first.report.ok and second.report.ok:
+        try:
+            second = _finish(run, settings, plan, second)
+        except errors.ExpandError as error:
+            second = second.with_failure(error)
+    yield second
+
+
+def _plan(run: RunContext, settings: Settings, request: ReplacementRequest) -> ReplacementPlan:
+    """Raise an error if either half must not start."""
+    if request.new in run.busy:
+        raise errors.LockedError(
+            "a job of an interrupted run is still running on this node, so nothing was started",
+            code="node-busy",
+            node=request.new,
+            problems=[to_notice(run.busy[request.new])],
+            hint=Hint(
+                "run the same command again once it ends; if it is stuck, first remove the node: ",
+                build_command("remove_node", request.new),
+            ),
+        )
     # The old node must not leave while the new one cannot be deployed.
     new = settings.node(request.new)
     traits = installers.get_installer(run.cluster, new).traits
     run_task(deploy.wait_for_services(run, new, "plan", traits), run.clock)
     with run.keep_alive(interruptible=True):
         run.progress(request.old, "plan", "checking the old node and the new host")
-        plan = planner.Planner(
-            run.cluster, settings, request, run.clock, run.progress, run
-        ).compute_plan()
+        plan = compute_plan(run.cluster, settings, request, run.clock, run.progress, run)
     raise_if_error(plan.rejection)
-    digest = request.options.plan
-    raise_if_error(
-        approvals.find_change(
-            run.cluster.opts, settings, plan, digest, plan.preview_command, request.old
-        )
-    )
     if plan.addition.plan.deploying:
         capacity.ensure_space(run.cluster.opts)
-    if (plan.addition.plan.deploying and plan.observed.new.is_etcd) or plan.observed.member:
+    if (plan.addition.plan.deploying and new.is_etcd) or plan.observed.member:
         raise_if_error(orphaned_jobs.find_membership_conflict(run, request.old))
-    if request.old in run.busy and plan.order is not Order.ADD_ONLY:
-        approvals.begin(run, settings, plan, digest)
-        # The jobs keep changing the old node until they are killed.
-        note = orphaned_jobs.kill_jobs(run, request.old)
-        plan = plan_replacement(run, settings, request)
-        return replace(plan, notes=(note,))
-    _resume_new_host(run, settings, plan)
-    _ensure_new_host_passes(run, settings, plan)
     return plan
-
-
-def _resume_new_host(run: RunContext, settings: Settings, plan: ReplacementPlan) -> None:
-    with run.keep_alive(interruptible=True):
-        resumption = waiting_hosts.Resumption(run, settings, plan.addition.plan)
-        raise_if_error(resumption.finish(plan.addition.hosts).error())
 
 
 def _ensure_new_host_passes(run: RunContext, settings: Settings, plan: ReplacementPlan) -> None:
     """Run the deployment's own check of the new host before a working node leaves for it."""
-    is_working = plan.observed.presence.is_deployed and not (
-        plan.request.options.force or plan.observed.is_leaving
-    )
-    if plan.order is not Order.REMOVE_FIRST or not is_working:
-        return
-    for node_plan in plan.addition.plan.nodes:
-        # A prepared host has just passed it.
-        if not node_plan.is_prepared and (problems := _check_host(run, settings, plan, node_plan)):
-            raise PreflightError(
+    for planned in plan.addition.plan.nodes:
+        node, adjustments = planned.node, planned.adjustments
+        if planned.is_prepared:
+            # It has just passed that check.
+            continue
+        installer = installers.get_installer(run.cluster, node)
+        problems = []
+        if plan.observed.keeps_host:
+            # Unlike salt-ssh, the old minion changes nothing on a host that is still in service.
+            old = replace(node, name=plan.request.old)
+            with run.keep_alive(interruptible=True):
+                failures = installer.check_prepared_hosts(run.cluster, [old])
+            problems = list(map(to_notice, failures.values()))
+        elif adjustments.inspection_error:
+            problems = [to_notice(adjustments.inspection_error)]
+        elif adjustments.preparation is not None:
+            problems = installer.check_new_host(run, settings, node, adjustments.preparation)
+        if problems:
+            raise errors.PreflightError(
                 "the new host has not passed the deployment's own check, so nothing was removed",
-                node=node_plan.name,
+                node=node.name,
                 problems=problems,
                 hint=Hint("fix that, and then run: ", plan.request.build_command()),
             )
-
-
-def _check_host(
-    run: RunContext, settings: Settings, plan: ReplacementPlan, node_plan: NodePlan
-) -> list[Notice]:
-    node, adjustments = node_plan.node, node_plan.adjustments
-    installer = installers.get_installer(run.cluster, node)
-    if plan.observed.keeps_host:
-        # Unlike salt-ssh, the old minion changes nothing on a host that is still in service.
-        old = replace(node, name=plan.request.old)
-        with run.keep_alive(interruptible=True):
-            failures = installer.check_prepared_hosts(run.cluster, [old])
-        return list(map(to_notice, failures.values()))
-    if adjustments.inspection_error:
-        return [to_notice(adjustments.inspection_error)]
-    if adjustments.preparation is None:
-        return []
-    return installer.check_new_host(run, settings, node, adjustments.preparation)
-
-
-def execute_replacement(
-    run: RunContext, settings: Settings, plan: ReplacementPlan, planning_started: float
-) -> Iterator[OperationResult]:
-    """Run the two halves, and yield the result of each. The second needs the first to succeed."""
-    for warning in plan.warnings:
-        run.progress(plan.request.old, "warning", warning)
-    phases = PhaseLog(run.clock.now)
-    phases.record(PhaseName.PLANNING, planning_started)
-    with run.keep_alive(interruptible=True):
-        cluster_before = read_cluster_state(run.cluster)
-
-    approvals.begin(run, settings, plan, plan.request.options.plan)
-    removal_workflow.record_intents(run, settings, plan.removal, staying=[plan.request.new])
-    removes_first = plan.order is Order.REMOVE_FIRST
-    first = _remove(run, settings, plan) if removes_first else _add(run, settings, plan)
-    first = replace(first, cluster_before=cluster_before, phases=[*phases.as_list(), *first.phases])
-    first = first.with_details({"replacement": {**plan.summarize(), "digest": plan.digest}})
-    yield first.with_notes(*plan.notes, *plan.warnings)
-    # Once the old node is gone, a failed cleanup must not keep its replacement out.
-    if not first.report.ok and "removed" not in first.details:
-        return
-
-    second = (
-        _add(run, settings, plan, first.report.snapshot)
-        if removes_first
-        else _remove(run, settings, plan)
-    )
-    if first.report.ok and second.report.ok:
-        try:
-            second = _finish(run, settings, plan, second)
-        except ExpandError as error:
-            second = second.with_failure(error)
-    yield second
 
 
 def _add(
@@ -184,9 +163,8 @@ def _remove(run: RunContext, settings: Settings, plan: ReplacementPlan) -> Opera
     else:
         # The old node was identified before the host checks, and its removal planned after them.
         _ensure_same_node(plan, plan.removal.nodes[0].inventory)
-    result = removal_workflow.execute_removal(
-        removal_workflow.adopt_plan(run, settings, plan.removal)
-    )
+    removal = removal_workflow.adopt_plan(run, settings, plan.removal)
+    result = removal_workflow.execute_removal(removal)
     if plan.order is Order.ADD_ONLY and plan.request.keeps_name:
         # This was only a cleanup, and the name now stands for the new node.
         return replace(result, details={})
@@ -199,7 +177,7 @@ def _build_wait(plan: ReplacementPlan) -> Wait:
         HANDOVER_TIMEOUT_S,
         node=plan.request.old,
         hint="run the same command again",
-        error=UnreachableError,
+        error=errors.UnreachableError,
     )
 
 
@@ -224,33 +202,17 @@ def _ensure_can_remove(run: RunContext, settings: Settings, plan: ReplacementPla
     _ensure_in_service(plan.observed, new_node)
 
 
-def _ensure_not_busy(run: RunContext, name: str) -> None:
-    if name in run.busy:
-        raise LockedError(
-            "a job of an interrupted run is still running on this node, so nothing was started",
-            code="node-busy",
-            node=name,
-            problems=[to_notice(run.busy[name])],
-            hint=Hint(
-                "wait for the job to finish and run the same command again; if it is stuck, first"
-                " remove the node: ",
-                build_command("remove_node", name),
-            ),
-        )
-
-
 def _ensure_same_node(plan: ReplacementPlan, found: NodeInventory) -> None:
     """Raise ConflictError if the removal has found a Node or a member that was not planned."""
     old = plan.old_node
-    has_other_node = found.node and not (old and old["uid"] == get_uid(found.node))
-    has_other_member = found.member and not (old and old["member"] == f"{found.member.id:x}")
+    has_other_node = found.node and old.get("uid") != get_uid(found.node)
+    has_other_member = found.member and old.get("member") != f"{found.member.id:x}"
     if has_other_node or has_other_member:
-        raise ConflictError(
-            "its Node or its etcd member is no longer the one that was planned, so it was not"
-            " removed",
+        raise errors.ConflictError(
+            "its Node or its etcd member is no longer the planned one, so it was not removed",
             code="plan-changed",
             node=found.name,
-            hint=Hint("read the new plan: ", plan.preview_command),
+            hint=Hint("read the new plan: ", plan.request.preview_command),
         )
 
 
@@ -259,7 +221,7 @@ def _ensure_in_service(observed: Observation, node_obj: NodeObject | None) -> No
     problems = health.find_node_problems(observed.new, node_obj)
     problems += health.find_cordon_problems(node_obj or {})
     if problems:
-        raise DeployError(
+        raise errors.DeployError(
             f"the new node is not in service, so {observed.name} was not removed",
             code="replacement-not-ready",
             node=observed.new.name,
@@ -275,7 +237,7 @@ def _ensure_new_node_works(run: RunContext, plan: ReplacementPlan) -> None:
         HANDOVER_TIMEOUT_S,
         node=new.name,
         hint=Hint("repair it: ", plan.request.build_command()),
-        error=DeployError,
+        error=errors.DeployError,
         code="replacement-not-ready",
     )
     wait_until(

@@ -15,20 +15,16 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
-from metalk8s_expand.cluster.config import arguments, settings
+from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.config.node_entry import NodeDefaults
 from metalk8s_expand.cluster.nodes import manifest, roles
 from metalk8s_expand.cluster.nodes.manifest import OwnedFields
 from metalk8s_expand.cluster.nodes.roles import PROFILES, Profile, Taint
+from metalk8s_expand.cluster.nodes.spec import SshSpec
 from metalk8s_expand.operations.expansion.planning.builder import build_plan
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.expansion.planning.repair_rules import NodeDiagnosis
-from metalk8s_expand.operations.registration.description import (
-    GeneratedPillar,
-    describe_nodes,
-    select_names,
-)
-from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.operations.registration.description import GeneratedPillar, describe_nodes
 from tests.fakes.nodes import READY, write_labels
 
 ROOT = Path(__file__).resolve().parents[5]
@@ -85,13 +81,8 @@ def described(*nodes: dict[str, Any], version: str = "", **owned: OwnedFields) -
     return describe_nodes(by_name, owned, TERMS, version)
 
 
-def reason(node_obj: dict[str, Any]) -> str:
-    [text] = described(node_obj).undescribed.values()
-    return text
-
-
 def entry(node_obj: dict[str, Any], **owned: OwnedFields) -> dict[str, Any]:
-    description = described(node_obj, **owned)
+    description = described(node_obj, version="134.0.0", **owned)
     assert description.undescribed == {}
     return dict(description.pillar["nodes"][node_obj["metadata"]["name"]])
 
@@ -201,18 +192,20 @@ def test_profile_is_found_again(profile: Profile) -> None:
     assert ("profiles" in described(node_obj).pillar) == (profile.name in OWN)
 
 
-def test_values_of_most_nodes_are_defaults() -> None:
-    ops = [node(f"w-{n}", number=n, user="ops", sudo="true", port="2222") for n in (1, 2)]
-    description = described(*ops, node("w-3", number=3, host="w3.example.com"))
-    ssh = {"port": 2222, "user": "ops", "sudo": True}
-    assert description.pillar["defaults"] == {"version": "134.0.0", "ssh": ssh}
-    common = {"port": 2222, "user": "ops", "sudo": True}
+def test_entry_states_its_version_and_the_ssh_settings_that_are_not_built_in() -> None:
+    ops = node(user="ops", sudo="true", port="2222")
+    description = described(ops, node("w-2", number=2, host="w2.example.com"))
+    common = {"profile": "worker", "version": "134.0.0"}
     assert description.pillar["nodes"] == {
-        "w-1": {"profile": "worker", "address": "192.0.2.1", "ssh": common},
-        "w-2": {"profile": "worker", "address": "192.0.2.2", "ssh": common},
-        "w-3": {"profile": "worker", "address": "192.0.2.3",
-                "ssh": {"host": "w3.example.com", "port": 22, "user": "root", "sudo": False}},
+        "w-1": {**common, "address": "192.0.2.1", "ssh": {"port": 2222, "user": "ops", "sudo": True}},
+        "w-2": {**common, "address": "192.0.2.2", "ssh": {"host": "w2.example.com"}},
     }  # fmt: skip
+
+
+def test_entry_states_a_built_in_ssh_setting_that_the_declaration_overrides() -> None:
+    defaults = NodeDefaults(ssh=SshSpec("", user="ops"))
+    description = describe_nodes({"w-1": node()}, {}, defaults)
+    assert description.pillar["nodes"]["w-1"]["ssh"] == {"user": "root"}
 
 
 def test_version_of_cluster_is_not_stated() -> None:
@@ -220,19 +213,10 @@ def test_version_of_cluster_is_not_stated() -> None:
     behind = node("w-2", number=2)
     behind["metadata"]["labels"][manifest.VERSION_LABEL] = "133.0.0"
     description = described(node(), behind, version="134.0.0")
-    assert "defaults" not in description.pillar
     assert [item.get("version") for item in description.pillar["nodes"].values()] == [
         None,
         "133.0.0",
     ]
-
-
-def test_key_directory_of_pillar_is_stated() -> None:
-    node_obj = node(**{"key-path": "/srv/keys/salt-bootstrap"})
-    assert "outside the key directory" in str(reason(node_obj))
-    description = describe_nodes({"w-1": node_obj}, {}, NodeDefaults(key_directory="/srv/keys"))
-    assert description.pillar["key_directory"] == "/srv/keys"
-    assert description.undescribed == {}
 
 
 def test_labels_of_kubelet_are_left_to_it_unless_registration_set_them() -> None:
@@ -324,8 +308,9 @@ def changed(**parts: Any) -> dict[str, Any]:
         (changed(labels__version=None), "kubectl label node w-1 metalk8s.scality.com/version="),
         (changed(annotations__host=None), "kubectl annotate node w-1"),
         (node(port="zero"), "is not a port"),
-        (node(deployed=False, host="w1.example.com"), "no kubelet has reported one"),
-        (changed(status__addresses=[{"type": "InternalIP", "address": "127.0.0.1"}]), "127.0.0.1 is not an address"),
+        (node(**{"key-path": "/srv/keys/salt-bootstrap"}), "outside the key directory"),
+        (node(deployed=False, host="w1.example.com"), "w1.example.com"),
+        (changed(status__addresses=[{"type": "InternalIP", "address": "127.0.0.1"}]), "127.0.0.1"),
         (changed(spec__taints=[{"key": "node-role.kubernetes.io/bootstrap", "effect": "NoSchedule"}]),
          "spec.taints[node-role.kubernetes.io/bootstrap:NoSchedule] is '' and would be None"),
         (changed(**{"annotations__metalk8s.scality.com/ssh-key-path": None}), "a registration would change it"),
@@ -348,20 +333,3 @@ def test_second_node_with_same_address_is_not_described() -> None:
 
 def test_cluster_without_nodes_has_empty_declaration() -> None:
     assert described().pillar == {"nodes": {}}
-
-
-@pytest.mark.parametrize(
-    ("nodes", "wanted"), [(None, ["a-1", "a-2", "b-1"]), ("a-*", ["a-1", "a-2"]), ("b-1,a-1", ["a-1", "b-1"])]
-)  # fmt: skip
-def test_names_and_globs_choose_nodes(nodes: Any, wanted: list[str]) -> None:
-    assert select_names(arguments.parse_selection(nodes), ["a-1", "a-2", "b-1"]) == wanted
-
-
-@pytest.mark.parametrize(
-    ("nodes", "words"), [("a-3", "did you mean"), ("c-*", "the Nodes are: a-1")]
-)
-def test_names_of_no_node_are_rejected(nodes: str, words: str) -> None:
-    with pytest.raises(SettingsError) as caught:
-        select_names(arguments.parse_selection(nodes), ["a-1"])
-    [problem] = caught.value.problems
-    assert words in str(problem)

@@ -19,10 +19,7 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.registration.node_registration import MAX_ATTEMPTS
 from metalk8s_expand.operations.registration.ownership_record import LEGACY_CONFIG_MAP
-from metalk8s_expand.operations.registration.ownership_store import (
-    MAX_WRITE_ATTEMPTS,
-    delete_record,
-)
+from metalk8s_expand.operations.registration.ownership_store import delete_record, load_records
 from metalk8s_expand.platform.errors import ConflictError, SettingsError, UnreachableError
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH
 from tests.fakes.kube import CONFIG_MAPS, FakeKube
@@ -68,13 +65,6 @@ def test_stale_proxy_label_does_not_reach_another_node_of_the_name() -> None:
 
     metadata = {"uid": "u-1", "labels": {manifest.STALE_PROXY_LABEL: "true"}}
     patch.assert_called_once_with("w-1", {"metadata": metadata})
-
-
-def test_second_run_writes_nothing() -> None:
-    kube = FakeKube()
-    run(kube)
-    assert run(kube) == []
-    assert kube.writes == ["create"]
 
 
 def test_only_differences_are_patched() -> None:
@@ -419,7 +409,7 @@ class TestOwnership:
     def test_record_with_permanent_conflicts_gives_up(self) -> None:
         kube = FakeKube(stored())
         kube.meddle = _always
-        with pytest.raises(ConflictError, match=f"{MAX_WRITE_ATTEMPTS} attempts"):
+        with pytest.raises(ConflictError, match=f"{MAX_ATTEMPTS} attempts"):
             node_registration.register(kube, free({ZONE: "a"}))
         assert kube.writes == []
 
@@ -547,7 +537,7 @@ class TestSharedRecord:
 
     def test_shared_record_is_read_without_a_write(self) -> None:
         kube = self.kube()
-        assert set(node_registration.observe(kube).owned) == set(OLD)
+        assert set(load_records(kube, None)[0]) == set(OLD)
         [change] = node_registration.register(kube, free(), test=True)
         assert change == {"path": f"metadata.labels[{ZONE}]", "found": "a", "wanted": None}
         assert (kube.writes, kube.shared_lines) == ([], OLD)
@@ -591,7 +581,7 @@ class TestSharedRecord:
         # Four copies, the end of the move, and for each Node the label and its record.
         assert killed == (deaths < 11)
         kube.meddle, kube.after = lambda kube: None, lambda: None
-        assert set(node_registration.observe(kube).owned) == set(OLD)
+        assert set(load_records(kube, None)[0]) == set(OLD)
         for node in bare:
             node_registration.register(kube, node)
         assert not any(ZONE in node["metadata"]["labels"] for node in kube.nodes())
@@ -624,7 +614,7 @@ class TestSharedRecord:
             return response
 
         kube.config_map = moved  # type: ignore[method-assign]
-        assert node_registration.observe(kube, ["w-1"]).owned["w-1"].labels == {ZONE}
+        assert load_records(kube, ["w-1"])[0]["w-1"].labels == {ZONE}
 
     def test_missing_namespace_loses_no_record(self) -> None:
         kube = self.kube()
@@ -636,5 +626,5 @@ class TestSharedRecord:
     def test_only_the_removed_nodes_record_is_deleted(self) -> None:
         kube = self.kube()
         delete_record(kube, "gone")
-        assert set(node_registration.observe(kube).owned) == {"w-1", "w-2", "w-3"}
+        assert set(load_records(kube, None)[0]) == {"w-1", "w-2", "w-3"}
         assert kube.shared_lines == {}

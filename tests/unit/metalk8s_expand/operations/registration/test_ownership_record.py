@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED, OwnedFields
 from metalk8s_expand.cluster.nodes.roles import NODE, Taint, format_label_key
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
@@ -56,17 +55,7 @@ def owned(labels: str = "", taints: tuple[Taint, ...] = (), uid: str = "u-1") ->
 def test_record_before_and_after_registration(
     found: dict[str, Any], recorded: OwnedFields, before: OwnedFields, after: OwnedFields
 ) -> None:
-    assert ownership_record.build_interim_record(DECLARED, found, recorded) == before
-    assert ownership_record.build_final_record(DECLARED, found, recorded) == after
-
-
-def test_record_of_created_node_has_its_uid() -> None:
-    created = manifest.build_new_node_object(DECLARED)
-    created["metadata"]["uid"] = "u-9"
-    assert ownership_record.bind_to_uid(
-        ownership_record.build_final_record(DECLARED, {}, NOTHING_OWNED), created
-    ) == owned("ab", (GPU,), "u-9")
-    assert ownership_record.bind_to_uid(NOTHING_OWNED, created) == NOTHING_OWNED
+    assert ownership_record.build_records(DECLARED, found, recorded) == (before, after)
 
 
 @pytest.mark.parametrize(

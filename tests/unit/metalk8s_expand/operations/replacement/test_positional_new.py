@@ -23,8 +23,8 @@ def test_existing_worker_only_replaces_a_master_by_name(cluster, options, has_no
     error = cluster.run(f"replace_node cp-1 w-1{options}")["error"]
 
     assert (error["code"], cluster.changes) == ("invalid-argument", [])
-    named, removal = f"replace_node cp-1 new=w-1{options}", f"remove_node cp-1{options}"
-    assert error["commands"] == [PREFIX + named, PREFIX + removal]
+    named = f"replace_node cp-1 new=w-1{options}"
+    assert error["commands"] == [PREFIX + named]
     assert cluster.run(named)["retcode"] == 0
 
 
