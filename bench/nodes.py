@@ -14,7 +14,7 @@ from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.health import (
     METALK8S_NODE_DAEMONS,
     NODE_DAEMON_LABEL,
-    list_static_pod_components,
+    list_static_pods,
 )
 from metalk8s_expand.cluster.nodes.heartbeats import LEASES_PATH
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
@@ -101,7 +101,7 @@ def build_lease_renewal(name: str, seconds: int) -> Request:
 
 def list_components(node: NodeSpec) -> tuple[str, ...]:
     """Return the components that run as Pods on a node: MetalK8s's agents and static Pods."""
-    return (*METALK8S_NODE_DAEMONS, *list_static_pod_components(node))
+    return (*METALK8S_NODE_DAEMONS, *list_static_pods(node.roles))
 
 
 def build_pod_creations(node: NodeSpec) -> list[Request]:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import math
 import re
 import sys
 import time
@@ -29,7 +30,7 @@ import urllib3
 from bench.master_files import EMPTY_SLS, SALTENV
 from metalk8s_expand.cluster.context import ClusterContext, build_etcd_client
 from metalk8s_expand.cluster.etcd.client import Credentials, Etcd
-from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.nodes import heartbeats, roles
 from metalk8s_expand.operations.expansion.planning import host_conflicts, node_diagnosis
 from metalk8s_expand.operations.preflight import hosts
 from metalk8s_expand.operations.preflight.findings import PreflightResult
@@ -205,6 +206,8 @@ def _fake_hosts() -> Iterator[None]:
             ),
             (host_conflicts, "find_missing_files", _fail_on_unhealthy_nodes),
             (node_diagnosis, "find_missing_files", _fail_on_unhealthy_nodes),
+            # The kubelets renew their Leases only during ``health``.
+            (heartbeats, "MAX_AGE_FRACTION", math.inf),
             (Kube, "request", _divert_test_pods(Kube.request)),
         ):
             stack.enter_context(mock.patch.object(owner, name, value))

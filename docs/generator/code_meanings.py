@@ -463,7 +463,6 @@ MEANINGS = {
         "The host has several addresses in the control plane network, so MetalK8s may not choose"
         " the declared one."
     ),
-    "pod-cidr-exhausted": "The Pod network has too few free subnets for the new nodes.",
     "pod-cidr-missing": "The Node has not been assigned a subnet of the Pod network (`podCIDR`).",
     "pod-network-taint": (
         "MetalK8s has tainted the Node for a broken Pod network, which evicts its Pods."

@@ -26,6 +26,8 @@ BREAKS: list[str] = [
     "error_codes volumes-unavailable",
     # "status" renders the deployments in its own process, and only with "verbose".
     "error_codes child-process-killed",
+    # The node's verification reports a missing subnet.
+    "error_codes pod-cidr-exhausted",
 ]
 
 

@@ -159,6 +159,9 @@ class FakeKube(Kube):
     def close_idle_connections(self) -> None:
         """There are no connections."""
 
+    def read_server_time(self) -> float:
+        return self.clock.now()
+
     def get_text(self, path: str) -> tuple[int, str]:
         assert path == "/readyz"
         return self.readyz
@@ -207,12 +210,12 @@ class FakeKube(Kube):
             if READY["conditions"][0] in conditions and name not in self.dead_kubelets:
                 self.put_lease(name, renewed)
 
-    def put_lease(self, name: str, renewed: str) -> None:
-        """Store the Lease of a kubelet as of its last renewal."""
+    def put_lease(self, name: str, renewed: str, stored: str = "") -> None:
+        """Store a kubelet's last renewal. ``stored`` is the API server's time, if that differs."""
         spec = {"holderIdentity": name, "leaseDurationSeconds": 40, "renewTime": renewed}
-        self.put(
-            LEASES_PATH, {"metadata": {"name": name, "namespace": "kube-node-lease"}, "spec": spec}
-        )
+        entry = {"time": stored or renewed, "fieldsV1": {"f:spec": {"f:renewTime": {}}}}
+        metadata = {"name": name, "namespace": "kube-node-lease", "managedFields": [entry]}
+        self.put(LEASES_PATH, {"metadata": metadata, "spec": spec})
 
     def _listed(self, path: str, query: Mapping[str, str]) -> JsonObject:
         if path == NODES_PATH:

@@ -25,7 +25,7 @@ from tests.simulation.examples import (
     run,
     show,
 )
-from tests.simulation.machines import MINION
+from tests.simulation.machines import KUBELET, MINION
 
 CERTIFICATES = "metalk8s_expand_host.certificates"
 DAY = 86_400
@@ -48,6 +48,17 @@ def test_healthy_cluster_has_no_warning(cluster):
     assert (result["healthy"], result["warnings"], "retcode" in result) == (True, [], False)
     assert (result["nodes"], result["checked"]) == (3, 3)
     assert text.index("Not tested") < text.index("Healthy")
+
+
+def test_only_a_late_kubelet_is_waited_for(cluster):
+    check(cluster)
+    # Between two renewals, a live kubelet looks just like this one.
+    cluster.stop("w-1", KUBELET)
+    assert check(cluster)["healthy"]
+    assert cluster.clock.time - cluster.called_at < 1
+
+    cluster.wait(16)
+    assert ("kubelet-lease-stale", "w-1") in list_problems(check(cluster))
 
 
 def test_all_problems_are_reported_together(cluster, caplog):

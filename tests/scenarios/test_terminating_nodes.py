@@ -30,7 +30,6 @@ def terminate(cluster, name, *finalizers):
 def assert_advises_removal_first(output):
     text = json.dumps(output)
     assert FINALIZER in text
-    assert "kubectl patch node w-1 --type=merge" in text
     assert "expand w-1" not in text.partition("remove_node w-1")[0]
     assert "kubectl uncordon" not in text
 

@@ -142,6 +142,10 @@ class TestNode:
                 ),
                 "unknown health",
             ),
+            (
+                lambda kube: access(kube, voter(1, raft_index=50_000), voter(2, name="e-1")),
+                "behind",
+            ),
             (dead, "no etcd member answers"),
             (alone, "etcd has no reachable member"),
         ],
@@ -180,6 +184,13 @@ class TestNode:
             access(FakeKube(stored(ETCD)), voter(2, name="e-1")), ETCD
         )
         assert serialize_texts(problems) == ["Pod kube-system/etcd-e-1 does not exist"]
+
+    def test_unready_static_pod_is_a_problem(self) -> None:
+        kube = FakeKube(stored(ETCD))
+        kube.put_static_pods("e-10", "etcd")
+        kube.put_pod(agent("etcd", "e-1", "False"), "e-1")
+        [problem] = verification.find_node_problems(access(kube, voter(2, name="e-1")), ETCD)
+        assert "etcd-e-1" in problem.text
 
     def test_api_server_of_master_is_queried(self, tmp_path: Any) -> None:
         kube = FakeKube(stored(MASTER))

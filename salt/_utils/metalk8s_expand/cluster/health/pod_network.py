@@ -23,7 +23,7 @@ from metalk8s_expand.platform.kubernetes.objects import (
     get_name,
     get_taints,
 )
-from metalk8s_expand.platform.messages import Hint, Notice, describe_node
+from metalk8s_expand.platform.messages import Notice, describe_node
 from metalk8s_expand.platform.sanitize import sanitize
 
 # node-problem-detector's condition for a broken Pod network. It was renamed in 133.0.15.
@@ -84,7 +84,7 @@ def observe(nodes: Iterable[NodeObject], has_dead_peers: bool = False) -> PodNet
         elif condition := _find_condition(node):
             condition_types.add(condition["type"])
             if found := find_problems(node):
-                problems[name] = found[0].extend(*(Hint("; ", other) for other in found[1:]))
+                problems[name] = found[0]
             else:
                 connected.add(name)
         else:
@@ -135,8 +135,7 @@ def _find_condition(node: NodeObject) -> Condition | None:
 
     After an upgrade or a downgrade, a stale condition of the other name can remain on the Node.
     """
-    status = node.get("status") or {}
-    by_type = {condition.get("type"): condition for condition in status.get("conditions") or ()}
+    by_type = health.get_conditions(node)
     found = [by_type[name] for name in NETWORK_CONDITIONS if name in by_type]
     return max(found, key=lambda each: str(each.get("lastHeartbeatTime") or ""), default=None)
 

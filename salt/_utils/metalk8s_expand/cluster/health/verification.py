@@ -11,24 +11,26 @@
 
 A ``Scope`` says what a caller leaves out, and why. A cordon is no fault of a node, and whether
 its Pods really work takes the Pod test.
-
-Each ``find_*_problems`` function returns messages for the operator, and none if the check passes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.client import Etcd
-from metalk8s_expand.cluster.etcd.members import Member, find_by_node, find_unclaimed
+from metalk8s_expand.cluster.etcd.members import (
+    Member,
+    find_by_node,
+    find_unclaimed,
+    format_peer_url,
+)
 from metalk8s_expand.cluster.health import pod_network, pod_subnets
-from metalk8s_expand.cluster.nodes import health, roles, termination
+from metalk8s_expand.cluster.nodes import health, manifest, roles, termination
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned
-from metalk8s_expand.cluster.nodes.health import explain_broken_member, find_member_problems
 from metalk8s_expand.cluster.nodes.heartbeats import HeartbeatWatch, watch_kubelet
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses, get_internal_ip
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
@@ -38,10 +40,12 @@ from metalk8s_expand.platform.errors import DeployError, ExpandError, QuorumErro
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import (
     SYSTEM_NAMESPACE,
+    ContainerStatus,
     NodeObject,
     PodObject,
     get_labels,
     get_name,
+    get_taints,
 )
 from metalk8s_expand.platform.kubernetes.readiness import (
     find_api_problems,
@@ -56,6 +60,7 @@ from metalk8s_expand.platform.messages import (
     describe_node,
     to_notice,
 )
+from metalk8s_expand.platform.parsing.addresses import canonicalize
 
 # The name of the cluster's DNS Deployment.
 COREDNS = "coredns"
@@ -125,17 +130,18 @@ class ClusterView:
 
         ``others`` names Nodes that are judged without any declaration or role.
         """
-        observed = self.snapshot.nodes
+        scope, observed = self.scope, self.snapshot.nodes
         verdicts = {node.name: self._find_faults(node) for node in nodes}
         verdicts |= {name: health.find_ready_problems(observed[name]) for name in others}
         ready = {name for name in verdicts if health.is_ready(observed.get(name, {}))}
-        if self.scope.new_pods:
-            tried = [name for name in ready if self.scope.is_audit or not verdicts[name]]
-            for name, problems in _find_obstacles_to_pods(observed, sorted(tried)).items():
-                verdicts[name] += problems
+        tried = [name for name in sorted(ready) if scope.is_audit or not verdicts[name]]
+        if tried and scope.new_pods:
+            for name, problem in _find_obstacles_to_pods([observed[name] for name in tried]):
+                verdicts[name].append(problem)
         for name, problems in verdicts.items():
-            if self.scope.is_audit and health.is_deployed(observed.get(name, {})):
-                problems.extend(self._audit(observed[name]))
+            if scope.is_audit and health.is_deployed(observed.get(name, {})):
+                missing = pod_subnets.find_subnet_problems(observed[name])
+                problems.extend(missing if missing and self._uses_subnets else ())
             if silence := self.silent_kubelets.get(name):
                 # The Node is still Ready for a while, and so are its Pods.
                 problems.insert(0 if name in ready else len(problems), silence)
@@ -155,7 +161,9 @@ class ClusterView:
         if scope.agents:
             problems += health.find_agent_problems(list_agents(kube, [node.name]))
         if scope.control_plane and node.is_control_plane:
-            problems += _find_static_pod_problems(kube, node, scope.restarting)
+            pods = kube.list_system_pods(node.name)
+            for faults in _find_unready_static_pods(node, pods, scope.restarting).values():
+                problems += faults
         if node.is_etcd:
             problems += self._find_member_problems(node)
         if scope.control_plane and node.is_master:
@@ -169,12 +177,18 @@ class ClusterView:
         members = self._members
         if isinstance(members, Notice):
             return [members]
-        alarms = quorum.find_alarm_problems(members) if self.scope.alarms else []
-        return alarms + find_member_problems(node, members, self.scope.cluster_id)
-
-    def _audit(self, node_obj: NodeObject) -> list[Notice]:
-        problems = pod_subnets.find_subnet_problems(node_obj)
-        return problems if problems and self._uses_subnets else []
+        problems = quorum.find_alarm_problems(members) if self.scope.alarms else []
+        if not node.address:
+            return [*problems, to_notice(f"the address of {node.name} is unknown")]
+        member = health.find_member(node, members)
+        if member is None:
+            message = f"etcd has no member at {format_peer_url(node.address)}, the address of "
+            return [*problems, to_notice(message + node.name)]
+        if self.scope.cluster_id:
+            problems += quorum.find_identity_problems(members)
+        if member.learner:
+            problems.append(to_notice(f"etcd member {member.display_name} is still a learner"))
+        return problems + quorum.find_readiness_problems(members, member)
 
     @cached_property
     def _members(self) -> Sequence[Member] | Notice:
@@ -194,47 +208,52 @@ class ClusterView:
         return pod_subnets.are_used(self.cluster.kube)
 
 
-def _find_static_pod_problems(
-    kube: Kube, node: NodeSpec, restarting: Collection[str]
-) -> list[Notice]:
-    pods = kube.list_system_pods(node.name)
-    excused = {f"{component}-{node.name}" for component in restarting} & set(map(get_name, pods))
-    unready = health.find_unready_static_pods(node, pods)
-    return [problem for name in unready if name not in excused for problem in unready[name]]
+def _find_unready_static_pods(
+    node: NodeSpec, pods: Iterable[PodObject], restarting: Collection[str] = ()
+) -> dict[str, list[Notice]]:
+    pods_by_name = {get_name(pod): pod for pod in pods}
+    unready = {}
+    for component in health.list_static_pods(node.roles):
+        name = f"{component}-{node.name}"
+        if name not in pods_by_name:
+            unready[name] = [to_notice(f"Pod {SYSTEM_NAMESPACE}/{name} does not exist")]
+        elif component not in restarting and not health.is_ready(pods_by_name[name]):
+            unready[name] = health.find_pod_problems(f"Pod {name}", pods_by_name[name])
+    return unready
 
 
 def _find_serving_problems(cluster: ClusterContext, node: NodeSpec) -> list[Notice]:
     failures = find_api_server_problems(node.address, cluster.ca_path)
-    return [
-        *(Notice(API_SERVER_CODE, failure.message, node.name) for failure in failures),
-        *health.find_endpoint_problems(node.address, cluster.kube.kubernetes_endpoints()),
-    ]
+    problems = [Notice(API_SERVER_CODE, failure.message, node.name) for failure in failures]
+    ready = set(health.list_ready_addresses({"items": cluster.kube.kubernetes_endpoints()}))
+    if (address := canonicalize(node.address)) not in ready:
+        message = f"endpoints of the Service lack {address}: the ready addresses are "
+        problems.append(to_notice(message + (", ".join(sorted(ready)) or "none")))
+    return problems
 
 
-def _find_obstacles_to_pods(
-    observed: Mapping[str, NodeObject], names: Sequence[str]
-) -> dict[str, list[Notice]]:
-    """A kubelet pushes its status, so its Node is Ready even if a firewall blocks its port."""
-    if not names:
-        return {}
-    problems = {
-        name: pod_network.find_scheduling_problems(observed[name])
-        + health.find_out_of_service_problems(observed[name])
-        for name in names
-    }
-    addresses = {name: address for name in names if (address := get_internal_ip(observed[name]))}
+def _find_obstacles_to_pods(ready: Sequence[NodeObject]) -> Iterator[tuple[str, Notice]]:
+    key = manifest.OUT_OF_SERVICE_TAINT.key
+    for node_obj in ready:
+        name = get_name(node_obj)
+        yield from ((name, each) for each in pod_network.find_scheduling_problems(node_obj))
+        if any(taint["key"] == key for taint in get_taints(node_obj)):
+            command = Command(f"kubectl taint node {name} {key}-")
+            message = Hint(f"is running, but has the taint {key}; to keep the node: ", command)
+            yield name, describe_node("node-rejects-pods", name, message)
+    # A kubelet pushes its status, so its Node is Ready even if a firewall blocks its port.
+    addresses = {get_name(obj): address for obj in ready if (address := get_internal_ip(obj))}
     for name, reason in find_unreachable_kubelets(addresses).items():
-        message = (
+        text = (
             f"the API server does not reach the kubelet of {name} at {reason}, so kubectl logs and"
             " exec fail; allow this port on the host and in the network"
         )
-        problems[name].append(Notice("kubelet-unreachable", message, name))
-    return problems
+        yield name, Notice("kubelet-unreachable", text, name)
 
 
 def list_agents(kube: Kube, names: Sequence[str]) -> list[PodObject]:
     """Return the network Pods and API proxies of these nodes, with one request."""
-    query = {"labelSelector": health.NODE_DAEMON_SELECTOR}
+    query = {"labelSelector": f"{health.NODE_DAEMON_LABEL} in ({','.join(health.NODE_DAEMONS)})"}
     if len(names) == 1:
         query["fieldSelector"] = f"spec.nodeName={names[0]}"
     selected = set(names)
@@ -315,15 +334,16 @@ def choose_hint(name: str, problems: Iterable[Notice]) -> Hint | None:
 def serves_as_master(cluster: ClusterContext, node_obj: NodeObject) -> bool:
     """Return whether the node's API server takes requests, and a master's other Pods exist."""
     master = replace(_infer_roles(get_name(node_obj), node_obj), roles=(roles.MASTER,))
-    problems = _find_static_pod_problems(cluster.kube, master, health.STATIC_PODS[roles.MASTER])
-    return not problems + _find_serving_problems(cluster, master)
+    pods = cluster.kube.list_system_pods(master.name)
+    missing = _find_unready_static_pods(master, pods, health.STATIC_PODS[roles.MASTER])
+    return not (_find_serving_problems(cluster, master) or missing)
 
 
 def find_unready_essential_pods(kube: Kube, node_obj: NodeObject) -> dict[str, list[Notice]]:
     """Return the problems of a node's static Pods by name, and under "agents of NODE" the rest."""
     name = get_name(node_obj)
     pods = kube.list_system_pods(name)
-    problems = health.find_unready_static_pods(_infer_roles(name, node_obj), pods)
+    problems = _find_unready_static_pods(_infer_roles(name, node_obj), pods)
     if agent_problems := health.find_agent_problems(pods):
         problems[f"agents of {name}"] = agent_problems
     return problems
@@ -375,30 +395,21 @@ def find_undeclared_without_member(
     snapshot: ClusterSnapshot, declared: Collection[str]
 ) -> list[Notice]:
     """Report the etcd Nodes that no run would add back, as after the restore of a snapshot."""
-    nodes = snapshot.select_nodes(roles.ETCD) if snapshot.members else []
+    nodes, members = snapshot.select_nodes(roles.ETCD), snapshot.members
     addresses = collect_node_addresses({}, nodes)
-    problems = []
-    for node_obj in nodes:
-        name = get_name(node_obj)
-        if name in declared or not health.is_deployed(node_obj):
-            continue
-        if find_by_node(snapshot.members or (), name, addresses) is None:
-            message = Hint(
-                "has the etcd role, but no member; expand adds one once you have declared the"
-                " entry from: ",
-                build_command("declare", name),
-            )
-            problems.append(describe_node("undeclared-member-missing", name, message))
-    return problems
+    text = "has the etcd role, but no member; expand adds one once you declare the entry from: "
+    return [
+        describe_node("undeclared-member-missing", name, Hint(text, build_command("declare", name)))
+        for name in map(get_name, filter(health.is_deployed, nodes))
+        if members and name not in declared and find_by_node(members, name, addresses) is None
+    ]
 
 
 def find_members_without_role(
     members: Sequence[Member], observed: Mapping[str, NodeObject], declared: Collection[str]
 ) -> list[Notice]:
     """Report each started etcd member that has no Node with the etcd role."""
-    etcd_nodes = [
-        node_obj for node_obj in observed.values() if roles.has_role(node_obj, roles.ETCD)
-    ]
+    etcd_nodes = [obj for obj in observed.values() if roles.has_role(obj, roles.ETCD)]
     addresses = collect_node_addresses({}, etcd_nodes)
     problems = []
     for member in find_unclaimed(members, addresses) if etcd_nodes else ():
@@ -427,12 +438,42 @@ def find_broken_members(
     ``declared`` must have all nodes of the pillar, because members are matched by address.
     """
     addresses = collect_node_addresses(declared, snapshot.select_nodes(roles.ETCD))
-    return {
-        node.name: problem
-        for node in nodes
-        if node.is_etcd and (member := find_by_node(snapshot.members or (), node.name, addresses))
-        if (problem := explain_broken_member(member, node, cluster.kube.list_system_pods))
-    }
+    problems = {}
+    for node in (each for each in nodes if each.is_etcd):
+        member = find_by_node(snapshot.members or (), node.name, addresses)
+        if member and not member.healthy and (cause := _explain_damage(cluster.kube, node, member)):
+            subject = f"the etcd member of {node.name}, {member.display_name}, "
+            problems[node.name] = to_notice(Hint(subject, cause))
+    return problems
+
+
+def _explain_damage(kube: Kube, node: NodeSpec, member: Member) -> Hint | None:
+    replacement = Hint("replace the member: ", node.replace_commands())
+    if format_peer_url(node.address) not in member.peer_urls:
+        cause = f"is not at {node.address}, the declared address: if the host has moved there, "
+        # ``replace_node`` takes no node settings as arguments.
+        if node.arguments:
+            return Hint(cause, replacement)
+        preview = build_command("replace_node", node.name, dry_run=True)
+        return Hint(cause, replacement, "; if that is a new host, plan the replacement: ", preview)
+    if member.responder_id not in (None, member.id):
+        cause = f"has the data of another etcd member ({member.responder_id or 0:x})"
+        return Hint(cause, "; correct the address or the disk of the host, or ", replacement)
+    pods = [pod for pod in kube.list_system_pods(node.name) if get_name(pod) == f"etcd-{node.name}"]
+    statuses = [(pod.get("status") or {}).get("containerStatuses") or () for pod in pods]
+    if any(_has_panicked(container) for containers in statuses for container in containers):
+        cause = "panics at each start: its data is damaged, or older than its acknowledged writes; "
+        return Hint(cause, replacement)
+    return None
+
+
+def _has_panicked(container: ContainerStatus) -> bool:
+    """The Pod of a host that is off keeps its last reported state, usually ``running``."""
+    state = container.get("state") or {}
+    if "running" in state or not container.get("restartCount"):
+        return False
+    ended = state.get("terminated") or (container.get("lastState") or {}).get("terminated") or {}
+    return ended.get("exitCode") == health.PANIC_EXIT_CODE
 
 
 def ensure_no_alarm(cluster: ClusterContext) -> None:

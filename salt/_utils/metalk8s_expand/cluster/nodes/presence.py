@@ -1,4 +1,8 @@
-"""What the cluster already has of a node: its parts, its preparation, or a conflicting Node."""
+"""What the cluster already has of a node: its parts, its preparation, or a conflicting Node.
+
+The Node object is not enough: an operator can delete it, and a kubelet can register it again
+without its labels.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +14,6 @@ from metalk8s_expand.cluster.nodes import health, manifest, roles, termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels, get_name
 from metalk8s_expand.platform.messages import Hint, Text, build_command, chain_commands
-
-# Derive a node's state and roles from everything that the cluster knows about it.
-#
-# The Node object is not enough: an operator can delete it, and a kubelet can register it again
-# without its labels.
 
 
 @dataclass(frozen=True)
@@ -98,16 +97,12 @@ class Preparation:
         return None
 
 
-# Hints for the operator when a new node's host or address belongs to a differently named Node.
-#
-# There are two common causes: the node was renamed in the pillar, or a freshly installed host has
-# taken over the address of a dead node. Planning and the preflight checks of hosts can both detect
-# the conflict, and use this module to give the same hints.
-
-
 @dataclass(frozen=True)
 class ConflictingNode:
-    """The existing Node that already has the host or the address intended for a new node."""
+    """The existing Node that already has the host or the address intended for a new node.
+
+    Either the node was renamed in the pillar, or a new host has taken over a dead node's address.
+    """
 
     name: str
     ready: bool = True
@@ -135,63 +130,43 @@ class ConflictingNode:
 
 
 def build_rename_hint(node: NodeSpec, existing: ConflictingNode, has_moved: bool = False) -> Text:
-    """Say what to do if the new node's host is already in the cluster as ``existing``.
-
-    ``has_moved`` means that the host's address has changed since it joined.
-    """
+    """Say what to do if the new node's host is ``existing``, perhaps at another address by now."""
     if existing.bootstrap:
         return f"{existing.name} is the bootstrap node: correct the address of {node.name}"
+    rule, removal = "a node cannot be renamed in place", build_command("remove_node", existing.name)
     if has_moved:
         # remove_node would look for the host at its old address, and not reset it.
+        first = f"{rule}, so declare this host as {existing.name} again and remove it: "
         return Hint(
-            f"a node cannot be renamed in place, so declare this host as {existing.name}"
-            " again and remove it: ",
-            build_command("remove_node", existing.name),
-            f"; then declare it as {node.name} and add it: ",
-            node.command(),
+            first, removal, f"; then declare it as {node.name} and add it: ", node.command()
         )
     if existing.terminating:
         return build_replacement_hint(node, existing)
-    return Hint(
-        f"a node cannot be renamed in place, so remove {existing.name} first: ",
-        chain_commands(build_command("remove_node", existing.name), node.command()),
-        f"; if {node.name} is meant to be another host, correct its address",
-    )
+    condition = f"{rule}; unless the address of {node.name} is wrong, remove {existing.name}: "
+    return Hint(condition, chain_commands(removal, node.command()))
 
 
 def build_replacement_hint(node: NodeSpec, existing: ConflictingNode) -> Hint:
-    """Tell the operator how to remove the dead Node ``existing``, whose address ``node`` reuses."""
+    """Say how to remove the dead Node ``existing``, whose address ``node`` reuses."""
     if existing.terminating:
         return Hint(termination.explain(existing.terminating), "; then run: ", node.command())
     return Hint(
-        f"if the host of {existing.name} was reinstalled or is gone for good, remove that"
-        " node first: ",
+        f"if the host of {existing.name} was reinstalled or is gone for good, remove it first: ",
         chain_commands(build_command("remove_node", existing.name, force=True), node.command()),
     )
 
 
 def explain_conflict(node: NodeSpec, existing: ConflictingNode, is_blank: bool | None) -> Hint:
-    """Return a message saying that ``node`` has the address of ``existing``, and how to fix that.
-
-    ``is_blank`` is True if the host at that address has none of the cluster's software installed,
-    False if it has some, and None if the host was not inspected.
-    """
-    conflict = f"the address {node.address} of {node.name} belongs to Node {existing.name}"
+    """``is_blank`` says whether the host lacks the cluster's software. None means unknown."""
+    name = existing.name
+    conflict = f"the address {node.address} of {node.name} belongs to Node {name}"
     if existing.declared and not existing.terminating:
-        return Hint(
-            f"{conflict}, which is declared at another address: correct the addresses; if"
-            f" {existing.name} has moved, first run: ",
-            build_command("expand", existing.name),
-        )
+        advice = "which is declared elsewhere: correct the addresses; if it has moved, first run: "
+        return Hint(f"{conflict}, {advice}", build_command("expand", name))
     if not existing.may_be_replaced or is_blank is False:
-        return Hint(
-            f"{conflict}, so this host is node {existing.name}: ", build_rename_hint(node, existing)
-        )
+        return Hint(f"{conflict}, so this host is node {name}: ", build_rename_hint(node, existing))
+    replacement = build_replacement_hint(node, existing)
     if is_blank or existing.terminating:
-        return Hint(f"{conflict}: ", build_replacement_hint(node, existing))
-    return Hint(
-        f"{conflict}, which is not Ready and has to be removed first: ",
-        build_command("remove_node", existing.name),
-        "; ",
-        build_replacement_hint(node, existing),
-    )
+        return Hint(f"{conflict}: ", replacement)
+    advice = f"{conflict}, which is not Ready and has to be removed first: "
+    return Hint(advice, build_command("remove_node", name), "; ", replacement)

@@ -53,16 +53,8 @@ def build_hint(node_obj: NodeObject, declared: NodeSpec | None = None) -> Hint:
             " on its host: ",
             Command(f"kubectl get node {name} --output yaml"),
         )
-    hint = Hint(
-        "finish its removal: ",
-        build_command("remove_node", name),
-        "; if the Node remains, check the finalizer's controller; if that no longer"
-        " exists, on the bootstrap node: ",
-        Command(f"kubectl patch node {name} {CLEAR_FINALIZERS}"),
-    )
-    if declared:
-        hint = Hint(hint, "; then add the node again: ", declared.command())
-    return hint
+    hint = Hint("finish its removal: ", build_command("remove_node", name))
+    return Hint(hint, "; then add the node again: ", declared.command()) if declared else hint
 
 
 def explain(node_obj: NodeObject, declared: NodeSpec | None = None) -> Notice:

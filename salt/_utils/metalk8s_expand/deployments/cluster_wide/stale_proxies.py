@@ -6,7 +6,7 @@ its Node keeps the stale label, so that a later plan finds it with one request.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import TYPE_CHECKING
@@ -16,8 +16,8 @@ from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.kubernetes.api import MAX_CONNECTIONS
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.objects import NodeObject
-from metalk8s_expand.platform.messages import Hint, Notice, join_hints
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels
+from metalk8s_expand.platform.messages import Notice, join_hints
 from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.salt import orchestration_result
 
@@ -27,26 +27,30 @@ if TYPE_CHECKING:
 
 # Reading or reloading a proxy takes a few seconds. This limits the wait for minions that hang.
 RESPONSE_TIMEOUT_S = 30.0
-
 # Each minion of a batch sends a few requests to the Salt master at the same time.
 BATCH_SIZE = 50
 # A single failure may be the fault of its node.
 MAX_FAILURES = 2
 
 
-def mark_stale(kube: Kube, names: Iterable[str]) -> None:
-    """Label these Nodes as having an outdated API proxy, so that a later command updates it.
+def is_maintained(node_obj: NodeObject) -> bool:
+    """Return whether a run keeps this Node's proxy up to date."""
+    return health.is_deployed(node_obj) and not termination.is_terminating(node_obj)
 
-    Nodes that do not exist are ignored.
-    """
-    _set_stale_label(kube, names, "true")
+
+def is_marked(node_obj: NodeObject) -> bool:
+    return STALE_PROXY_LABEL in get_labels(node_obj)
+
+
+def mark_stale(kube: Kube, names: Iterable[str]) -> None:
+    _set_label(kube, names, "true")
 
 
 def unmark_stale(kube: Kube, names: Iterable[str]) -> None:
-    _set_stale_label(kube, names, None)
+    _set_label(kube, names, None)
 
 
-def _set_stale_label(kube: Kube, names: Iterable[str], value: str | None) -> None:
+def _set_label(kube: Kube, names: Iterable[str], value: str | None) -> None:
     patch = {"metadata": {"labels": {STALE_PROXY_LABEL: value}}}
 
     def patch_node(name: str) -> None:
@@ -59,6 +63,39 @@ def _set_stale_label(kube: Kube, names: Iterable[str], value: str | None) -> Non
         list(pool.map(patch_node, names))
 
 
+def rank_node(node_obj: NodeObject) -> list[bool]:
+    """Return a sort key that tries a new configuration where a failure matters least."""
+    return [roles.has_role(node_obj, role) for role in (roles.BOOTSTRAP, roles.MASTER)]
+
+
+def roll_out(names: Sequence[str], update: Callable[[Sequence[str]], list[bool]]) -> bool:
+    """Try one node, and then the rest in batches. Return False if too many have failed.
+
+    ``update`` says for each proxy that it has touched whether it works. So a bad change reaches few
+    nodes, and a minion that is down counts neither way.
+    """
+    done = successes = failures = 0
+    while done < len(names):
+        # If every node rejects the change, finding that out must not take one job for each.
+        cautious = 1 if failures else max(1, done // 2)
+        batch = names[done : done + (BATCH_SIZE if successes else min(cautious, BATCH_SIZE))]
+        results = update(batch)
+        done += len(batch)
+        successes += results.count(True)
+        failures += results.count(False)
+        if failures >= MAX_FAILURES and failures > successes:
+            return False
+    return True
+
+
+def has_succeeded(job_return: object) -> bool:
+    """Return whether a minion's job return is a state run in which every state succeeded."""
+    states = job_return.values() if isinstance(job_return, Mapping) else ()
+    return bool(states) and all(
+        isinstance(state, Mapping) and state.get("result") is True for state in states
+    )
+
+
 def record_update(
     operation: Operation,
     updated: Sequence[str],
@@ -67,80 +104,19 @@ def record_update(
     returns: Mapping[str, object],
 ) -> None:
     """Report an update. The ``stale`` proxies fail the run, except for the ``excused`` ones."""
-    if updated:
-        names = format_first_names(updated)
+    if names := format_first_names(updated):
         message = f"updated the list of API servers in the API proxy on {names}"
         operation.notes.append(Notice("api-proxies-updated", message))
-    if skipped := sorted(stale & excused):
-        message = describe_stale(skipped)
-        operation.notes.append(Notice("api-proxies-skipped", message))
-    if remaining := sorted(stale - excused):
-        text = Hint(
-            f"the update of the API proxy on {format_first_names(remaining)} is not complete"
+    if names := format_first_names(sorted(stale & excused)):
+        message = (
+            f"the API proxy on {names} has an outdated list of API servers; the next expand updates"
+            " it if the node is Ready and its minion responds"
         )
-        if failures := list(orchestration_result.find_minion_failures(returns)):
-            shown = orchestration_result.truncate_failures(failures)
-            text = Hint(text, ": it failed ", join_hints(shown))
-            if untried := [name for name in remaining if name not in returns]:
-                text = Hint(text, f"; it was not attempted on {format_first_names(untried)}")
-        text = Hint(text, "; run the same command again while these nodes and their minions are up")
+        operation.notes.append(Notice("api-proxies-skipped", message))
+    if names := format_first_names(sorted(stale - excused)):
+        failures = list(orchestration_result.find_minion_failures(returns))
+        causes = join_hints(orchestration_result.truncate_failures(failures))
+        summary = f"the update of the API proxy on {names} is not complete"
+        hint = "run the same command again while these nodes and their minions are up"
+        text = join_hints([join_hints([summary, causes], ": it failed "), hint])
         operation.problems.append(Notice("api-proxies-outdated", text))
-
-
-def describe_stale(names: Sequence[str]) -> str:
-    return (
-        f"the API proxy on {format_first_names(names)} has an outdated list of API servers, and"
-        " uses those that it can reach; the next expand updates it if the node is Ready and its"
-        " minion responds"
-    )
-
-
-def is_maintained(node_obj: NodeObject) -> bool:
-    """Return whether a run keeps this Node's proxy up to date."""
-    return health.is_deployed(node_obj) and not termination.is_terminating(node_obj)
-
-
-def has_succeeded(job_return: object) -> bool:
-    """Return whether a minion's job return is a state run in which every state succeeded."""
-    if not isinstance(job_return, Mapping) or not job_return:
-        return False
-    return all(
-        isinstance(state, Mapping) and state.get("result") is True for state in job_return.values()
-    )
-
-
-def rank_node(node_obj: NodeObject) -> list[bool]:
-    """Return a sort key that tries a new configuration where a failure matters least."""
-    return [roles.has_role(node_obj, role) for role in (roles.BOOTSTRAP, roles.MASTER)]
-
-
-class Rollout:
-    """Tries one node, and then the rest in batches, so that a bad change reaches few nodes.
-
-    The caller counts the results after each batch. A node whose proxy was not touched, for example
-    because its minion is down, counts as neither.
-    """
-
-    def __init__(self) -> None:
-        self.successes = 0
-        self.failures = 0
-
-    @property
-    def is_halted(self) -> bool:
-        return self.failures >= MAX_FAILURES and self.failures > self.successes
-
-    def split(self, names: Sequence[str]) -> Iterator[Sequence[str]]:
-        """Yield the batches, until all nodes have had their turn or too many have failed."""
-        done = 0
-        while done < len(names) and not self.is_halted:
-            batch = names[done : done + self._choose_size(done)]
-            yield batch
-            done += len(batch)
-
-    def _choose_size(self, done: int) -> int:
-        if self.successes:
-            return BATCH_SIZE
-        if self.failures:
-            return 1
-        # If every node rejects the change, finding that out must not take one job for each.
-        return min(max(1, done // 2), BATCH_SIZE)

@@ -14,7 +14,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.health import verification
 from metalk8s_expand.cluster.hosts import duplicates, prepared_hosts
 from metalk8s_expand.cluster.nodes import cordon, health, termination
-from metalk8s_expand.cluster.nodes.heartbeats import watch_heartbeats
+from metalk8s_expand.cluster.nodes.heartbeats import find_unresponsive_kubelets
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.cluster.nodes.presence import Presence
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
@@ -102,7 +102,6 @@ def check_health(
     progress: Progress,
     probe: bool,
 ) -> Health:
-    heartbeats = watch_heartbeats(cluster.kube)
     with cluster.kube.cache_node_lists():
         audit = _read_audit(cluster, settings, selection, clock.now())
         ready = health.list_ready_names(audit.deployed.values())
@@ -122,8 +121,8 @@ def check_health(
             certificates, settings.certificates, _read_renewal(cluster)
         )
         faults += expired
-    # A dead host stays Ready for a while. Most kubelets have renewed their Leases by now.
-    faults += heartbeats.wait(ready, clock).values()
+    # A dead host stays Ready for a while.
+    faults += find_unresponsive_kubelets(cluster.kube, ready, clock).values()
     failures: list[Notice] = []
     untested = [health.describe_untested(list(audit.selection or ()))]
     if probe:

@@ -15,6 +15,7 @@ import ssl
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from email.utils import mktime_tz, parsedate_tz
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import urlencode, urlsplit
 
@@ -189,6 +190,11 @@ class KubeApi:
         """Return the status and body of a GET request to a health endpoint."""
         response = self._send("probe", "GET", path)
         return response.status, response.data.decode("utf-8", "replace")
+
+    def read_server_time(self) -> float:
+        """Return the Unix time on an API server's clock, or 0 if its response has none."""
+        parts = parsedate_tz(self._send("read", "GET", "/version").headers.get("Date"))
+        return mktime_tz(parts) if parts else 0.0
 
     def request_status(
         self,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import mock
 import pytest
 
 from metalk8s_expand.cluster.nodes.heartbeats import (
@@ -17,12 +18,13 @@ from metalk8s_expand.cluster.nodes.heartbeats import (
 )
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
+from metalk8s_expand.platform.kubernetes.objects import format_micro_time
 from tests.fakes.clock import FakeClock
 from tests.fakes.kube import FakeKube
 from tests.fakes.nodes import infra
 
 RENEWED = "2026-11-29T02:40:08.250000Z"
-OLD, NEW = "2026-11-29T02:40:00.000000Z", "2026-11-29T02:40:30.000000Z"
+OLD, NEW = "1970-01-01T00:00:01.000000Z", "1970-01-01T00:00:31.000000Z"
 
 
 def cluster(*dead: str) -> FakeKube:
@@ -34,16 +36,13 @@ def cluster(*dead: str) -> FakeKube:
     return kube
 
 
-def test_watch_reports_kubelets_without_a_renewal(clock: FakeClock) -> None:
+def test_any_change_is_a_renewal_even_if_the_clock_was_set_back() -> None:
     kube = cluster("b")
     watch = watch_heartbeats(kube)
     assert watch.find_problems("a") == []
-    assert "last at " + OLD in str(watch.find_problems("b")[0])
-    started = clock.now()
-    assert list(watch.wait(["a", "b"], clock)) == ["b"]
-    assert clock.now() == started + RENEWAL_TIMEOUT_S
-    assert watch.wait(["a"], clock) == {}
-    assert clock.now() == started + RENEWAL_TIMEOUT_S
+    assert [each.code for each in watch.find_problems("b")] == ["kubelet-lease-stale"]
+    kube.put_lease("b", "2020-01-01T00:00:00.000000Z")
+    assert watch.find_problems("b") == []
 
 
 def test_lease_that_appears_is_a_renewal() -> None:
@@ -65,31 +64,55 @@ def test_watch_of_one_kubelet_accepts_a_saved_baseline() -> None:
 
 def test_silence_of_the_api_is_no_renewal(clock: FakeClock) -> None:
     kube = cluster("b")
-    watch = watch_heartbeats(kube)
 
     def down(request: str) -> None:
-        raise UnreachableError("the API does not answer")
+        if request.endswith("/b"):
+            raise UnreachableError("the API does not answer")
 
     kube.fail = down
-    assert list(watch.wait(["a"], clock)) == ["a"]
-
-
-def test_only_late_kubelets_cost_a_wait(clock: FakeClock) -> None:
-    kube = cluster("b")
-    kube.put_lease("a", NEW)
-    kube.dead_kubelets.add("a")
-    started = clock.now()
-    assert find_unresponsive_kubelets(kube, ["a"], clock) == {}
-    assert clock.now() == started
     assert list(find_unresponsive_kubelets(kube, ["a", "b"], clock)) == ["b"]
-    assert clock.now() == started + RENEWAL_TIMEOUT_S
+
+
+@pytest.mark.parametrize(
+    ("age", "other_age", "is_late"),
+    [
+        pytest.param(15, 0, False, id="recent"),
+        pytest.param(16, 0, True, id="missed a renewal"),
+        pytest.param(16, 16, True, id="all kubelets are dead"),
+        pytest.param(-1, 0, False, id="rounded"),
+        pytest.param(-5, 0, True, id="stored by a fast server"),
+        pytest.param(0, -20, True, id="trails the others on a fast server"),
+    ],
+)
+@pytest.mark.parametrize("renewed", ["2000-01-01T00:00:00.000000Z", "2100-01-01T00:00:00.000000Z"])
+def test_only_a_kubelet_that_is_late_by_the_servers_clocks_costs_a_wait(
+    clock: FakeClock, renewed: str, age: int, other_age: int, is_late: bool
+) -> None:
+    kube, started = FakeKube(clock=clock), clock.now()
+    kube.put_lease("a", renewed, format_micro_time(started - age))
+    kube.put_lease("other", renewed, format_micro_time(started - other_age))
+    assert list(find_unresponsive_kubelets(kube, ["a"], clock)) == ["a"] * is_late
+    assert clock.now() - started == RENEWAL_TIMEOUT_S * is_late
+
+
+@pytest.mark.parametrize("missing", ["Lease", "managedFields", "valid time", "Date"])
+def test_unknown_age_needs_a_renewal(clock: FakeClock, missing: str) -> None:
+    kube = FakeKube(clock=clock)
+    if missing != "Lease":
+        kube.put_lease("a", format_micro_time(clock.now()))
+    if missing == "valid time":
+        kube.put_lease("a", NEW, "0000-01-01T00:00:00Z")
+    if missing == "managedFields":
+        del kube.objects[LEASES_PATH]["a"]["metadata"]["managedFields"]
+    with mock.patch.object(kube, "read_server_time", lambda: clock.now() * (missing != "Date")):
+        assert list(find_unresponsive_kubelets(kube, ["a"], clock)) == ["a"]
 
 
 def test_overdue_kubelet_in_large_cluster_is_polled_without_listing(clock: FakeClock) -> None:
     kube = cluster("b")
     names = [f"w-{number}" for number in range(LARGE_CLUSTER_NODES)]
     for name in names:
-        kube.put_lease(name, NEW)
+        kube.put_lease(name, format_micro_time(kube.clock.now()))
     asked: list[str] = []
     kube.fail = asked.append
     assert list(find_unresponsive_kubelets(kube, [*names, "b"], clock)) == ["b"]
@@ -99,16 +122,14 @@ def test_overdue_kubelet_in_large_cluster_is_polled_without_listing(clock: FakeC
 def test_renewals_are_read_by_node() -> None:
     kube = FakeKube()
     kube.put_lease("w-1", RENEWED)
-    kube.put_lease("w-2", "2026-11-29T02:40:10.000000Z")
     beats = read_heartbeats(kube)
     assert beats["w-1"].renewed == RENEWED
-    assert beats["w-2"].seconds - beats["w-1"].seconds == 1.75
     assert beats["w-1"].duration == 40.0
     assert read_heartbeats(kube, ["w-1"]) == {"w-1": beats["w-1"]}
     assert read_heartbeats(kube, ["w-9"]) == {}
 
 
-@pytest.mark.parametrize("spec", [{}, None, {"renewTime": None}, {"renewTime": "soon"}])
+@pytest.mark.parametrize("spec", [{}, None, {"renewTime": None}])
 def test_lease_without_renewal_is_no_heartbeat(spec: Any) -> None:
     kube = FakeKube()
     kube.put(LEASES_PATH, {"metadata": {"name": "w-1"}, "spec": spec})

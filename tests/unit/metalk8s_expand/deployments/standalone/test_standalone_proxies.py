@@ -67,7 +67,7 @@ def test_ready_nodes_are_updated_in_batches_and_others_are_marked(minions: FakeM
     kube = FakeKube(node("a"), node("b"), node("c", ready=False), node("d"))
     minions.answers = {"b": NO_ANSWER, "d": {"state": {"result": False}}}
     result = proxies.update(ClusterContext({}, kube), list(kube.nodes()))
-    assert result == ProxyUpdate(("a",), ("c", "b", "d"))
+    assert result == ProxyUpdate(("a",), ("b", "c", "d"))
     [(first, _, _), (names, function, arguments)] = minions.asked
     assert (first, names, function) == (["a"], ["b", "d"], "state.sls")
     assert arguments[0] == detection.APISERVER_PROXY
@@ -127,10 +127,7 @@ def test_marked_node_is_updated_even_if_its_file_lists_the_server(minions: FakeM
     minions.answers = {"a": WORKED}
     kube = FakeKube(node("a", behind=True))
     assert tell_of_new(kube) == ProxyUpdate(("a",))
-    assert [(names, function) for names, function, _ in minions.asked] == [
-        ([], proxies.LIST_SERVERS_FUNCTION),
-        (["a"], "state.sls"),
-    ]
+    assert [(names, function) for names, function, _ in minions.asked] == [(["a"], "state.sls")]
     assert marked(kube) == []
 
 
@@ -167,8 +164,3 @@ def test_marking_fails_if_the_api_is_unreachable() -> None:
     kube.fail = fail
     with pytest.raises(UnreachableError):
         stale_proxies.mark_stale(kube, ["a"])
-
-
-def test_note_names_few_of_many_nodes() -> None:
-    names = [f"w-{number}" for number in range(12)]
-    assert "w-0, w-1, w-2, w-3, w-4 and 7 more has an" in stale_proxies.describe_stale(names)

@@ -185,7 +185,7 @@ def test_container_that_keeps_a_replaced_file_is_stopped(cluster, stop_works):
     state.update(servers=[f"{BOOT}:6443"], stale_container="c0ffee")
     responses = {proxies.READ_FUNCTION: lambda: state}
     if stop_works:
-        responses[proxies.COMMAND_FUNCTION] = responses.clear
+        responses["cmd.run_all"] = responses.clear
     intercept(cluster, responses)
 
     assert cluster.call("status")["overview"]["proxies_behind"] == ["w-00"]

@@ -338,34 +338,10 @@ def test_existing_control_plane_node_is_tested_on_request(
     assert not is_cordoned(cluster, "cp-1")
 
 
-def set_up_subnets(cluster: Cluster, plugin: str, network: str) -> None:
-    cluster.node("boot").setdefault("spec", {})["podCIDR"] = "10.233.0.0/24"
-    for label, name in (("k8s-app", plugin), ("component", "kube-controller-manager")):
-        metadata = {"name": name, "namespace": "kube-system", "labels": {label: name}}
-        spec = {"containers": [{"command": [name, f"--cluster-cidr={network}"]}]}
-        cluster.kube.put_pod({"metadata": metadata, "spec": spec, "status": READY}, "boot")
-
-
-@pytest.mark.parametrize(
-    ("plugin", "network", "is_full"),
-    [
-        ("flannel", "10.233.0.0/24", True),
-        ("flannel", "10.233.0.0/24,fd00::/48", True),
-        ("flannel", "10.233.0.0/23", False),
-        ("flannel", "", False),
-        ("calico-node", "10.233.0.0/24", False),
-    ],
-)
-def test_plan_predicts_a_full_pod_network(
-    cluster: Cluster, plugin: str, network: str, is_full: bool
-) -> None:
-    set_up_subnets(cluster, plugin, network)
-    codes = [warning["code"] for warning in cluster.plan()["warning_details"]]
-    assert ("pod-cidr-exhausted" in codes) == is_full
-
-
 def test_node_without_a_subnet_fails_even_without_the_pod_test(cluster: Cluster) -> None:
-    set_up_subnets(cluster, "flannel", "10.233.0.0/24")
+    cluster.node("boot").setdefault("spec", {})["podCIDR"] = "10.233.0.0/24"
+    metadata = {"name": "flannel", "namespace": "kube-system", "labels": {"k8s-app": "flannel"}}
+    cluster.kube.put_pod({"metadata": metadata, "status": READY}, "boot")
     assert list_failures(cluster.expand(probe=False)) == {"w-1": "pod-cidr-missing"}
     assert is_cordoned(cluster)
     assert list_health_problems(cluster, "pod-cidr-missing") == ["w-1"]

@@ -190,7 +190,7 @@ def test_proxy_that_stays_outdated_points_to_the_mine(cluster, proxies):
 
 def test_hint_unblocks_the_update_if_a_restarted_node_is_dead(cluster, proxies):
     annotation = metalk8s_proxies.RESTART_ANNOTATION
-    metalk8s_proxies.mark_restarting(cluster.kube, "w-1", ())
+    cluster.node("w-1")["metadata"]["annotations"][annotation] = ""
     cluster.power_off("w-1")
     notes = cluster.remove("cp-1")["notes"]
     assert any(f"annotate node w-1 {annotation}-" in note for note in notes)

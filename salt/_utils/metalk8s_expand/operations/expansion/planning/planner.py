@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.health import pod_network, pod_subnets, verification
+from metalk8s_expand.cluster.health import pod_network, verification
 from metalk8s_expand.cluster.health.pod_network import ANY_CONDITION
 from metalk8s_expand.cluster.hosts import duplicates
 from metalk8s_expand.cluster.nodes import health, roles, termination
@@ -255,12 +255,10 @@ class _Stages:
         dead_names = find_dead_peers(kube, monitored, plan.nodes)
         network = pod_network.observe(monitored, has_dead_peers=bool(dead_names))
         plan = replace(plan, pod_network=network, mine_sources=self._list_mine_sources(network))
-        entering = [each.name for each in plan.nodes if each.has_step(StepName.UNCORDON)]
         new_names = [each.name for each in plan.nodes if each.steps and not each.is_registered]
         warnings = predict_remaining_pods(kube, new_names, self.snapshot.removed, self.clock)
         warnings += describe_dead_peers(dead_names, network)
         warnings += _list_pod_network_warnings(self.cluster, plan)
-        warnings += pod_subnets.predict_shortage(kube, node_objects, entering)
         return replace(plan, warnings=(*plan.warnings, *warnings))
 
     def _list_mine_sources(self, network: pod_network.PodNetworkStatus | None) -> frozenset[str]:

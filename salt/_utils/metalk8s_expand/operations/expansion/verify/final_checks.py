@@ -8,8 +8,11 @@ from contextlib import suppress
 from metalk8s_expand.cluster import coredns
 from metalk8s_expand.cluster.health import verification
 from metalk8s_expand.cluster.nodes import termination
-from metalk8s_expand.cluster.nodes.health import find_stale
-from metalk8s_expand.cluster.nodes.heartbeats import RENEWAL_TIMEOUT_S, find_unresponsive_kubelets
+from metalk8s_expand.cluster.nodes.heartbeats import (
+    RENEWAL_TIMEOUT_S,
+    find_stale,
+    find_unresponsive_kubelets,
+)
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot, read_snapshot
 from metalk8s_expand.operations.expansion.operation import Expansion
