@@ -261,10 +261,6 @@ MEANINGS = {
         "The replacement will lack these labels of the old node, unless you declare them."
     ),
     "leader-transfer-failed": "No other etcd member took over the leadership in time.",
-    "learner-abandoned": (
-        "An earlier run left an etcd learner that is no longer declared, so it will not be"
-        " promoted."
-    ),
     "learner-cleaned-up": "The run promoted or removed an etcd learner that a deployment had left.",
     "learner-remains": (
         "The node's etcd member may still be a learner. Repeat the command before you add another"

@@ -28,6 +28,8 @@ BREAKS: list[str] = [
     "error_codes child-process-killed",
     # The node's verification reports a missing subnet.
     "error_codes pod-cidr-exhausted",
+    # The plan lists the cleanup of that learner as pending work.
+    "error_codes learner-abandoned",
 ]
 
 

@@ -313,7 +313,6 @@ class TestMinionThatIsDown:
 
         [warning] = [text for text in plan["warnings"] if "do not respond" in text]
         assert (plan["refusal"], "gone" in warning) == (None, True)
-        assert " s or more" not in warning
 
     def test_plan_warns_that_it_delays_a_deployment_that_is_not_adjusted(self, tmp_path):
         cluster = create_cluster(tmp_path, METALK8S, ["w-1"])
@@ -324,14 +323,6 @@ class TestMinionThatIsDown:
         [warning] = [text for text in cluster.plan()["warnings"] if "do not respond" in text]
 
         assert "gone" in warning
-        assert " s or more" in warning
-
-    def test_warning_suggests_expand_for_a_declared_node(self, cluster):
-        cluster.declare("cp-3")
-        cluster.stop("w-2", MINION)
-
-        assert f"{PREFIX}expand w-2" in str(cluster.plan("cp-3")["warnings"])
-        assert f"{PREFIX}expand w-2" not in str(cluster.plan("w-2,cp-3")["warnings"])
 
     def test_check_that_fails_is_only_a_warning(self, tmp_path):
         cluster = create_cluster(tmp_path, STANDALONE, ())
@@ -359,10 +350,3 @@ class TestMinionThatIsDown:
         assert (result["retcode"], len(list_problems(result)), cluster.changes) == (4, 1, [])
         cluster.start("boot", MINION)
         assert cluster.plan("w-3")["refusal"] is None
-
-
-def test_redeployment_warns_about_the_restart_of_the_proxy(cluster):
-    plan = cluster.plan("w-1", redeploy=True)
-
-    assert list_steps(plan["workers"][0]) == DEPLOYED_AGAIN
-    assert "api-proxies-restart" in dict(list_codes(plan["warning_details"]))

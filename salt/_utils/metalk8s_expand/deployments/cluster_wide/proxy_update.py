@@ -12,7 +12,6 @@ from collections.abc import Collection, Container, Iterable, Mapping
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import roles
-from metalk8s_expand.deployments import detection
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import is_maintained, mark_stale
 from metalk8s_expand.deployments.interface.deployment import ProxyScope
 from metalk8s_expand.deployments.metalk8s.proxies import Proxies, find_restarts
@@ -32,11 +31,6 @@ def find_pending(cluster: ClusterContext, only: Container[str] | None = None) ->
     """Return the nodes whose proxy needs an update now. Those outside ``only`` may be missed."""
     found = [each.find_pending_proxies(cluster, only) for each in _UPDATE_ORDER]
     return sorted(name for names in found for name in names)
-
-
-def may_restart_in_deployment(cluster: ClusterContext, version: str) -> bool:
-    """MetalK8s's Pod has a digest of the configuration, which a reload does not update."""
-    return detection.is_metalk8s(cluster, version)
 
 
 def list_proxies(nodes: Iterable[NodeObject]) -> list[str]:

@@ -32,28 +32,23 @@ def find_missing(
 
     A DaemonSet that has no Pods on any node is ignored, because the new node is not the cause.
     """
-    present = set()
-    for pod in pods:
-        for owner in pod["metadata"].get("ownerReferences") or ():
-            if owner.get("kind") == "DaemonSet":
-                present.add(owner.get("name"))
-
-    missing = []
-    for daemon_set in daemon_sets:
-        name = get_name(daemon_set)
-        if name in present or is_terminating(daemon_set):
-            continue
-        has_pods = (daemon_set.get("status") or {}).get("currentNumberScheduled")
-        if has_pods and _can_run_on(daemon_set["spec"]["template"]["spec"], node):
-            missing.append(name)
-    return missing
+    present = {
+        owner.get("name")
+        for pod in pods
+        for owner in pod["metadata"].get("ownerReferences") or ()
+        if owner.get("kind") == "DaemonSet"
+    }
+    return [
+        get_name(each)
+        for each in daemon_sets
+        if get_name(each) not in present and not is_terminating(each)
+        if (each.get("status") or {}).get("currentNumberScheduled")
+        if _can_run_on(each["spec"]["template"]["spec"], node)
+    ]
 
 
 def _can_run_on(pod_spec: PodSpec, node: NodeObject) -> bool:
-    """Return whether the Pod's node name, selector, affinity and tolerations allow this Node."""
-    if pod_spec.get("nodeName") not in (None, get_name(node)):
-        return False
-    taints = {
-        (taint.get("key"), taint.get("effect")) for taint in list_blocking_taints(pod_spec, node)
-    }
-    return selects_node(pod_spec, node) and taints <= _ALWAYS_TOLERATED
+    blocking = list_blocking_taints(pod_spec, node)
+    taints = {(taint.get("key"), taint.get("effect")) for taint in blocking}
+    may_bind = pod_spec.get("nodeName") in (None, get_name(node))
+    return may_bind and selects_node(pod_spec, node) and taints <= _ALWAYS_TOLERATED

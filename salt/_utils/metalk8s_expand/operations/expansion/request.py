@@ -56,8 +56,6 @@ class ExpandRequest:
     options: PlanOptions = field(default_factory=PlanOptions)
     # Whether the command takes exactly one node, as ``add_node`` does.
     takes_one_node: bool = False
-    # The node that leaves afterwards, in a replacement.
-    replaces: str = ""
 
     @classmethod
     def parse(

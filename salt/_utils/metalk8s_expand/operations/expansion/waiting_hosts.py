@@ -6,9 +6,8 @@ fails if it is off. So between two runs, the minion is stopped and the master on
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from itertools import starmap
 
 from metalk8s_expand.cluster.config.preflight import CheckName
 from metalk8s_expand.cluster.config.settings import Settings
@@ -28,8 +27,6 @@ from metalk8s_expand.platform.messages import Command, Hint, Notice, label_with_
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.salt.minions import PING, RepeatedJob
 from metalk8s_expand.platform.ssh import process
-from metalk8s_expand.platform.ssh.process import ProcessResult
-from metalk8s_expand.platform.ssh.target import Target
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.steps import StepName
 
@@ -71,20 +68,27 @@ class Resumption:
 
     def start(self) -> None:
         """Start the next minions, without waiting for them."""
+        run = self._run
         count = self._settings.ssh_parallel - len(self._starting)
         names, self._queued = self._queued[:count], self._queued[count:]
-        for name, output in self._run_command(names, IDENTIFY_COMMAND).items():
-            machine_id, _, public_key = output.stdout.partition("\n")
-            is_other = self._preparations[name].has_other_machine_id(machine_id)
-            if is_other or not _is_known_key(self._run, name, public_key):
+        machine_ids, unreachable = _identify(run, self._settings, self._select(names))
+        self._fail(unreachable)
+        for name, machine_id in machine_ids.items():
+            if machine_id is None or self._preparations[name].has_other_machine_id(machine_id):
                 self._failures[name] = describe_other_machine(name)
         self._reject_copied(self._select_requested(names))
-        trusted = [name for name in names if name not in self._failures]
-        for name in trusted:
-            self._trust(name)
-        for name, output in self._run_command(trusted, START_COMMAND).items():
-            if output.returncode:
-                self._give_up(name, f"its minion cannot be started: {output.stderr.strip()}")
+        trusted = self._select(names)
+        for node in trusted:
+            run.lock.check()
+            run.trusted_hosts[node.name] = node
+            if not run.cluster.keys().is_accepted(node.name):
+                self._unique.add(node.name)
+                run.cluster.keys().accept(node.name)
+        results, unreachable = _run_on_hosts(run, self._settings, trusted, START_COMMAND)
+        self._fail(unreachable)
+        for name, result in results.items():
+            if result.returncode:
+                self._give_up(name, f"its minion cannot be started: {result.stderr.strip()}")
             else:
                 self._starting.add(name)
 
@@ -126,15 +130,17 @@ class Resumption:
                 self._starting.clear()
                 progressed_at = now
 
+    def _select(self, names: Sequence[str]) -> list[NodeSpec]:
+        return [self.nodes[name] for name in names if name not in self._failures]
+
     def _select_requested(self, names: Sequence[str]) -> list[str]:
         """Return the hosts whose held key some machine has asked the master to accept."""
-        run = self._run
-        keys = run.cluster.keys()
+        keys = self._run.cluster.keys()
         return [
             name
             for name in names
             if name not in self._failures and not keys.is_accepted(name)
-            if any(_is_known_key(run, name, key) for key in keys.read_unaccepted(name))
+            if any(_is_known_key(self._run, name, key) for key in keys.read_unaccepted(name))
         ]
 
     def _reject_copied(self, names: Sequence[str]) -> None:
@@ -147,57 +153,33 @@ class Resumption:
         run = self._run
         message = f"checking which machine has sent the key of {format_first_names(names)}"
         run.progress("", StepName.PREFLIGHT, message)
-        nodes = [self.nodes[name] for name in names]
-        for name, cause in _stop_minions(run, self._settings, nodes).items():
-            self._fail(name, cause)
+        self._fail(_stop_minions(run, self._settings, self._select(names)))
         run.cluster.keys().delete_requests(names)
         run.stoppable_clock.sleep(KEY_REQUEST_S)
+        hint = Hint(
+            "find that copy among the clients of the master's port 4506, power it off and reinstall"
+            " it; then run: ",
+            run.build_command(),
+        )
         for name in self._select_requested(names):
+            found = "another machine keeps sending its minion key to the master"
+            check, wanted = CheckName.STALE_NODE.value, "one machine with this name"
             self._failures[name] = Finding(
-                name,
-                CheckName.STALE_NODE.value,
-                "another machine keeps sending its minion key to the master",
-                "one machine with this name",
-                Hint(
-                    "find that copy among the clients of the master's port 4506, power it off and"
-                    " reinstall it; then run: ",
-                    run.build_command(),
-                ),
-                code=duplicates.COPY_CODE,
+                name, check, found, wanted, hint, code=duplicates.COPY_CODE
             )
-
-    def _trust(self, name: str) -> None:
-        run = self._run
-        run.lock.check()
-        run.trusted_hosts[name] = self.nodes[name]
-        if not run.cluster.keys().is_accepted(name):
-            self._unique.add(name)
-            run.cluster.keys().accept(name)
-
-    def _run_command(
-        self, names: Sequence[str], command: Sequence[str]
-    ) -> dict[str, ProcessResult]:
-        """Return the results of the hosts that could be reached."""
-        nodes = [self.nodes[name] for name in names]
-        outputs = {}
-        for name, result in _run_on_hosts(self._run, self._settings, nodes, command).items():
-            if isinstance(result, UnreachableError):
-                self._fail(name, result.message)
-            else:
-                outputs[name] = result
-        return outputs
 
     def _give_up(self, name: str, cause: str) -> None:
         """Let the next run prepare the host again, which repairs its minion."""
         machine_id = self._preparations[name].machine_id
         prepared_hosts.mark_started(self._run.cluster, self.nodes[name], machine_id)
-        self._fail(name, cause)
+        self._fail({name: cause})
 
-    def _fail(self, name: str, cause: str) -> None:
-        hint = Hint("try again: ", self._run.build_command())
-        self._failures[name] = Finding(
-            name, trials.CHECK, cause, "a working minion", hint, code="minion-unresponsive"
-        )
+    def _fail(self, causes: Mapping[str, str]) -> None:
+        for name, cause in causes.items():
+            hint = Hint("try again: ", self._run.build_command())
+            self._failures[name] = Finding(
+                name, trials.CHECK, cause, "a working minion", hint, code="minion-unresponsive"
+            )
 
 
 def suspend(run: RunContext, settings: Settings) -> list[Notice]:
@@ -222,26 +204,39 @@ def suspend(run: RunContext, settings: Settings) -> list[Notice]:
             failures = _stop_minions(run, settings, [run.trusted_hosts[name] for name in idle])
             run.lock.check()
             prepared_hosts.hold_keys(cluster, idle)
-        warnings += starmap(_describe_running_minion, failures.items())
+        for name, cause in failures.items():
+            message = Hint(
+                f"the master no longer trusts its minion, but could not stop it: {cause}; leave its"
+                " key pending, and run as root on the prepared host: ",
+                Command(" ".join(STOP_COMMAND)),
+            )
+            warnings.append(label_with_node("minion-not-stopped", name, message))
     return warnings
 
 
 def _stop_minions(run: RunContext, settings: Settings, nodes: Sequence[NodeSpec]) -> dict[str, str]:
     """Return why some were not stopped. A host may be unchecked, and turn out to be a node."""
-    failures = {}
-    for name, result in _run_on_hosts(run, settings, nodes, IDENTIFY_COMMAND).items():
-        if isinstance(result, UnreachableError):
-            failures[name] = result.message
-        elif not _is_known_key(run, name, result.stdout.partition("\n")[2]):
+    machine_ids, failures = _identify(run, settings, nodes)
+    for name, machine_id in machine_ids.items():
+        if machine_id is None:
             failures[name] = "its SSH settings lead to a machine with another key"
     run.lock.check()
     nodes = [node for node in nodes if node.name not in failures]
-    for name, result in _run_on_hosts(run, settings, nodes, STOP_COMMAND, STOP_TIMEOUT_S).items():
-        if isinstance(result, UnreachableError):
-            failures[name] = result.message
-        elif result.returncode:
-            failures[name] = result.stderr.strip()
-    return failures
+    results, unreachable = _run_on_hosts(run, settings, nodes, STOP_COMMAND, STOP_TIMEOUT_S)
+    failures |= {name: each.stderr.strip() for name, each in results.items() if each.returncode}
+    return failures | unreachable
+
+
+def _identify(
+    run: RunContext, settings: Settings, nodes: Sequence[NodeSpec]
+) -> tuple[dict[str, str | None], dict[str, str]]:
+    """Return each host's machine ID, or None if it has another key; and the unreachable hosts."""
+    results, unreachable = _run_on_hosts(run, settings, nodes, IDENTIFY_COMMAND)
+    machine_ids = {}
+    for name, result in results.items():
+        machine_id, _, public_key = result.stdout.partition("\n")
+        machine_ids[name] = machine_id if _is_known_key(run, name, public_key) else None
+    return machine_ids, unreachable
 
 
 def _is_known_key(run: RunContext, name: str, public_key: str) -> bool:
@@ -249,27 +244,23 @@ def _is_known_key(run: RunContext, name: str, public_key: str) -> bool:
     return known is not None and compute_fingerprint(known[1]) == compute_fingerprint(public_key)
 
 
-def _describe_running_minion(name: str, cause: str) -> Notice:
-    message = Hint(
-        f"the master no longer trusts its minion, but could not stop it: {cause}; leave its key"
-        " pending, and run as root on the prepared host: ",
-        Command(" ".join(STOP_COMMAND)),
-    )
-    return label_with_node("minion-not-stopped", name, message)
-
-
 def _run_on_hosts(
     run: RunContext,
     settings: Settings,
     nodes: Sequence[NodeSpec],
     command: Sequence[str],
-    timeout_s: float = 0.0,
-) -> dict[str, ProcessResult | UnreachableError]:
+    extra_s: float = 0.0,
+) -> tuple[dict[str, process.ProcessResult], dict[str, str]]:
+    """Return the results of the hosts that were reached, and why the others were not."""
     if not nodes:
-        return {}
+        return {}, {}
     targets = roster.build_ssh_targets(nodes, roster.build_settings(run.cluster.opts, settings))
-
-    def run_on_host(target: Target) -> ProcessResult:
-        return run.cluster.ssh().run(target, command, settings.ssh_timeout + timeout_s)
-
-    return process.run_on_all(targets, run_on_host, settings.ssh_parallel)
+    outcomes = process.run_on_all(
+        targets,
+        lambda target: run.cluster.ssh().run(target, command, settings.ssh_timeout + extra_s),
+        settings.ssh_parallel,
+    ).items()
+    return (
+        {name: each for name, each in outcomes if not isinstance(each, UnreachableError)},
+        {name: each.message for name, each in outcomes if isinstance(each, UnreachableError)},
+    )

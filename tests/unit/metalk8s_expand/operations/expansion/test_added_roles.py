@@ -13,7 +13,6 @@ from metalk8s_expand.cluster.nodes.manifest import IN_PROGRESS_ANNOTATION
 from metalk8s_expand.deployments.metalk8s import references, releases
 from metalk8s_expand.platform.errors import QuorumError
 from metalk8s_expand.platform.messages import to_notice
-from metalk8s_expand.runs.reports.report import PROXY_RESTART_CODE
 from tests.fakes.orchestrations import SUCCESS
 from tests.results import read_deployment
 from tests.simulation.jobs import Behavior
@@ -123,7 +122,6 @@ def test_worker_becomes_a_control_plane_node(cluster):
     plan = cluster.plan("w-1", redeploy=True)
     node_plan = read_deployment(plan, "w-1")
     assert (node_plan["problems"], node_plan["adjustments"]["etcd_join"]) == ([], "learner")
-    assert PROXY_RESTART_CODE in list_codes(plan)
 
     assert cluster.expand(plan=plan["digest"])["retcode"] == 0
 

@@ -15,7 +15,7 @@ def test_started_learner_that_is_no_longer_declared_is_removed(metalk8s):
     del metalk8s.pillar["nodes"]["cp-1"]
     metalk8s.declare("w-1")
 
-    assert "learner-abandoned" in [each["code"] for each in metalk8s.plan()["warning_details"]]
+    assert metalk8s.plan()["pending_work"]["promote-or-remove-learner"] == ["cp-1"]
     assert (metalk8s.expand("w-1")["retcode"], metalk8s.member("cp-1")) == (0, None)
 
 

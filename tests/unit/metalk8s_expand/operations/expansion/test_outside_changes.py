@@ -15,16 +15,15 @@ def site(tmp_path, child_processes, simulation):
     return Cluster(tmp_path)
 
 
-@pytest.mark.parametrize("selection", ["cp-1", "w-1,cp-1"])
-def test_minion_in_blackout_does_not_count_as_down(site, selection):
+def test_minion_in_blackout_does_not_count_as_down(site):
     site.add("w-1")
     site.declare("cp-1")
     site.minions.answers["w-1", "test.ping"] = BLACKOUT
 
-    warnings = site.expand(selection, dry_run=True)["warning_details"]
+    warnings = site.expand("cp-1", dry_run=True)["warning_details"]
 
     assert ("minion-blackout", "w-1") in [(each["code"], each["node"]) for each in warnings]
-    assert "salt-key" not in str(warnings)
+    assert "do not respond" not in str(warnings)
 
 
 def test_minion_in_blackout_is_not_restarted(site):

@@ -1103,14 +1103,11 @@ class TestMetalk8sCordon:
             ),
             (
                 "kubectl-cordon",
-                "cordoned by kubectl cordon, so it takes no Pods; once it is healthy, run on the"
-                " bootstrap node: kubectl uncordon w-1",
+                "cordoned by kubectl cordon, so it takes no Pods",
             ),
         ],
     )
-    def test_external_cordon_is_reported_with_a_hint(
-        self, setting: Any, manager: str, words: str
-    ) -> None:
+    def test_external_cordon_is_reported(self, setting: Any, manager: str, words: str) -> None:
         theirs = [{"manager": manager, "fieldsV1": {"f:spec": {"f:unschedulable": {}}}}]
         scenario = self.failed(setting, managedFields=theirs)
         assert scenario.kube.nodes_by_name["w-1"]["spec"]["unschedulable"] is True

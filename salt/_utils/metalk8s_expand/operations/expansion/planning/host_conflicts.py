@@ -30,11 +30,8 @@ def find_unwiped_hosts(
     for node in nodes:
         address = record.get_unwiped_address(node.name) if record else None
         if address and address != node.address:
-            message = Hint(
-                f"the removal of {node.name} has not wiped its previous host, {address}; finish it"
-                " first: ",
-                format_replacement(node),
-            )
+            cause = f"the removal of {node.name} has not wiped its previous host, {address}"
+            message = Hint(cause, "; finish it first: ", format_replacement(node))
             blockers[node.name] = to_notice(message)
     return blockers
 
@@ -76,30 +73,19 @@ def find_address_conflicts(
     new_nodes: Sequence[NodeSpec],
     existing_nodes: Iterable[NodeObject],
 ) -> dict[str, Notice]:
-    """Return an error message, by node name, for each new node whose IP another Node already has.
-
-    This may connect to the host over SSH, to tell whether it has been reinstalled.
-    """
-    nodes_by_address = {}
-    for existing in existing_nodes:
-        for address in list_internal_ips(existing):
-            nodes_by_address[address] = existing
-
-    owners = {}
-    for node in new_nodes:
-        node_obj = nodes_by_address.get(node.address)
-        if node_obj is None or get_name(node_obj) == node.name:
-            continue
-        if ADDRESS_CHECK not in settings.get_skipped_checks(node.name):
-            owners[node.name] = presence.ConflictingNode.from_node(node_obj, settings.nodes)
-
+    """Reject each new node whose IP another Node already has."""
+    by_address = {ip: each for each in existing_nodes for ip in list_internal_ips(each)}
+    owners = {
+        node.name: presence.ConflictingNode.from_node(owner, settings.nodes)
+        for node in new_nodes
+        if (owner := by_address.get(node.address)) and get_name(owner) != node.name
+        if ADDRESS_CHECK not in settings.get_skipped_checks(node.name)
+    }
     # A reinstalled host and a stopped kubelet look the same in the API, so check the host.
-    files = {name: [KUBELET_KUBECONFIG] for name, owner in owners.items() if owner.may_be_replaced}
-    responses = find_missing_files(cluster, settings, files) if files else {}
-    blockers = {}
-    for name, owner in owners.items():
-        missing_files = responses.get(name)
-        is_blank = bool(missing_files) if isinstance(missing_files, list) else None
-        conflict = presence.explain_conflict(settings.nodes[name], owner, is_blank)
-        blockers[name] = to_notice(conflict)
-    return blockers
+    files = {name: [KUBELET_KUBECONFIG] for name, each in owners.items() if each.may_be_replaced}
+    hosts = find_missing_files(cluster, settings, files) if files else {}
+    is_blank = {name: bool(each) for name, each in hosts.items() if isinstance(each, list)}
+    return {
+        name: to_notice(presence.explain_conflict(settings.nodes[name], each, is_blank.get(name)))
+        for name, each in owners.items()
+    }

@@ -92,7 +92,7 @@ def plan_and_check(
     )
     refuse(refusals.check_consent(plan, options, partial(build_expand_command, request, options)))
     warnings = [*skipped.values(), *find_warnings(cluster, snapshot, settings, plan)]
-    warnings += describe_unresponsive_minions(cluster, snapshot, settings, plan, request.replaces)
+    warnings += describe_unresponsive_minions(plan)
     return CheckedPlan(plan, names, skipped, warnings)
 
 

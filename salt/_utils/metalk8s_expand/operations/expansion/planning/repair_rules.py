@@ -1,7 +1,4 @@
-"""What is wrong with a deployed node, and whether it has to be deployed again.
-
-``node_diagnosis`` examines the nodes, and fills in a ``NodeDiagnosis`` with these rules.
-"""
+"""What is wrong with a deployed node, and whether it has to be deployed again."""
 
 from __future__ import annotations
 
@@ -48,14 +45,12 @@ class RoleChange:
 class NodeDiagnosis:
     """What is wrong with a node, and what would repair it. The defaults describe a healthy node."""
 
-    # The node's current health problems.
     problems: tuple[Notice, ...] = ()
     # Why the master cannot reach the minion, although the host is up.
     reconnect_reason: Text | None = None
     # Whether the operator passed ``redeploy=True``.
     redeploy: bool = False
-    # Why only a new deployment can repair the node. This comes from
-    # ``explain_unfinished_deployment``, or for an unhealthy node from ``find_redeploy_reason``.
+    # Why only a new deployment can repair the node.
     deploy_reason: Text | None = None
     # What the operator should do if the problems persist.
     hint: Text | None = None
@@ -76,30 +71,23 @@ class LastDeployment:
 
 
 def list_deployed_files(node: NodeSpec) -> list[str]:
-    files = [KUBELET_KUBECONFIG, *health.list_static_pod_manifests(node.roles)]
-    if node.is_etcd:
-        files.append(ETCD_WAL_DIRECTORY)
-    return files
+    data = [ETCD_WAL_DIRECTORY] if node.is_etcd else []
+    return [KUBELET_KUBECONFIG, *health.list_static_pod_manifests(node.roles), *data]
 
 
-def explain_unfinished_deployment(
-    node_obj: NodeObject, last: LastDeployment | None, traits: Traits, marked_reason: str | None
+def explain_unfinished(
+    node_obj: NodeObject, last: LastDeployment | None, traits: Traits, mark: str | None
 ) -> Text | None:
-    """Return why the node's last deployment counts as unfinished, or None if it finished.
-
-    ``marked_reason`` is the result of ``Installer.explain_unfinished``.
-    """
+    """Return why the last deployment counts as unfinished. ``mark`` is its installer's own view."""
     if manifest.is_self_registered(node_obj):
         return "its kubelet has registered it by itself, without a finished deployment"
-    if marked_reason or last is None or last.succeeded:
-        return marked_reason or None
+    if mark or last is None or last.succeeded:
+        return mark or None
     if last.job == REMOVAL_STARTED:
         return "its removal has begun and not ended"
     if last.job and not traits.cordons_node:
-        return Hint(
-            "its last deployment has not succeeded: ",
-            Command(f"salt-run jobs.lookup_jid {last.job}"),
-        )
+        lookup = Command(f"salt-run jobs.lookup_jid {last.job}")
+        return Hint("its last deployment has not succeeded: ", lookup)
     # States that cordon a node do so before they change it, so an uncordoned node is untouched or
     # got far enough to work. An operator's cordon does not count.
     # Nor does ours without a recorded job, because every Node that we create is cordoned.
@@ -154,7 +142,5 @@ def advise_on_repair(node: NodeSpec, members: Sequence[Member] | None) -> Hint:
     if not quorum.can_remove_node(members or (), member):
         # remove_node would be rejected, so the member has to be repaired in place.
         return find_cause
-    replacement = node.replace_commands()
-    return Hint(
-        find_cause, "; if its data is lost or damaged, replace its etcd member: ", replacement
-    )
+    condition = "; if its data is lost or damaged, replace its etcd member: "
+    return Hint(find_cause, condition, node.replace_commands())
