@@ -1,4 +1,4 @@
-"""The smoke test's namespace, with kubelets and a network that run its Pods at once."""
+"""The Pod test's namespace, with kubelets and a network that run its Pods at once."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class FakePodNetwork:
             for name, obj in list(objects.items()):
                 if not label or obj["metadata"]["labels"].get(label) == value:
                     del objects[name]
-        elif "dryRun" not in query:
+        else:
             objects[body["metadata"]["name"]] = body
             if path == PODS_PATH:
                 self.created_pods.append(body)

@@ -247,7 +247,7 @@ def _find_earlier_losses(kube: Kube, departure: Departure, clock: Clock) -> list
     if disturbance is None:
         return []
     # A Pod that is Ready by now is no loss yet, although the run will wait for it.
-    awaited = {owner: each._replace(ready_s=0) for owner, each in disturbance.awaited.items()}
+    awaited = {owner: each.without_wait() for owner, each in disturbance.awaited.items()}
     reasons = recovery.find_shortages(kube, awaited, clock, reads_events=True)
     return [build_shortage_loss(departure.name, *each) for each in reasons.items()]
 

@@ -154,7 +154,7 @@ class WorkloadWatch:
             for owner, baseline in disturbance.workloads.items():
                 if baseline.working > baselines.get(owner, Baseline("", 0)).working:
                     # A Pod that nothing has waited for may only just have started.
-                    baselines[owner] = baseline._replace(ready_s=0)
+                    baselines[owner] = baseline.without_wait()
                 nodes.setdefault(owner, []).append(node)
         return [
             {

@@ -67,6 +67,10 @@ class Baseline(NamedTuple):
     # How long a Pod must have been Ready to count.
     ready_s: int = MIN_READY_S
 
+    def without_wait(self) -> Baseline:
+        """Return a copy for a single look, in which a Pod counts as soon as it is Ready."""
+        return self._replace(ready_s=0)
+
 
 @dataclass
 class Disturbance:

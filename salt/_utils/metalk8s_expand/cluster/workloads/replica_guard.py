@@ -61,7 +61,7 @@ class ReplicaGuard:
         replicas = list_dns_replicas(kube)
         left = [each for each in replicas if get_pod_identity(each) not in self.released]
         obj = owners.read_owner(kube, owner) if sum(map(is_up, left)) <= 1 else None
-        if obj is not None and is_short(baselines[owner]._replace(ready_s=0), left, obj, now):
+        if obj is not None and is_short(baselines[owner].without_wait(), left, obj, now):
             detail = f"it is the last Ready replica of CoreDNS: {explain_shortage(left, obj, {})}"
             wait = BlockedPod(format_pod_name(pod), Cause.REPLICA, detail, "repair the other one")
             return replace(build_shortage_loss(node, owner, detail), wait=wait)

@@ -1,1 +1,1 @@
-"""Prove that Pods work on a node."""
+"""Prove that Pods work on a node. Start at ``runner``."""

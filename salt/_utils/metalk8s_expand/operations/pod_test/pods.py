@@ -24,13 +24,13 @@ NAMESPACE = drain_rules.POD_TEST_NAMESPACE
 NAMESPACE_MANIFEST = {
     "metadata": {"name": NAMESPACE, "labels": {"pod-security.kubernetes.io/enforce": "baseline"}}
 }
+ACCOUNT_PATH = f"/api/v1/namespaces/{NAMESPACE}/serviceaccounts/default"
 PODS_PATH = f"/api/v1/namespaces/{NAMESPACE}/pods"
 SERVICES_PATH = f"/api/v1/namespaces/{NAMESPACE}/services"
 EVENTS_PATH = f"/api/v1/namespaces/{NAMESPACE}/events"
 # Its value is the same for all objects of one command.
 OWNER_LABEL = "owner"
 PORT = 8080
-RESPONSE_BODY = "metalk8s-expand-probe"
 # Longer event messages are cut at the start, because the kubelet puts the cause last.
 MAX_EVENT_LENGTH = 400
 # Use whichever server the image has: nginx on MetalK8s, httpd in busybox, socat in metalk8s-utils.
@@ -39,7 +39,7 @@ SERVER_SCRIPT = f"""\
 set -e
 mkdir /tmp/www
 cd /tmp/www
-echo {RESPONSE_BODY} > index.html
+echo metalk8s-expand-probe > index.html
 if command -v nginx; then
   paths=$(printf '%s_temp_path /tmp/nginx; ' client_body proxy fastcgi uwsgi scgi)
   server='server {{ listen {PORT}; root /tmp/www; }}'
@@ -126,146 +126,160 @@ class Stage(IntEnum):
     PASSED = 4
 
 
+SYMPTOMS = {
+    Stage.TRAFFIC: "Pods on {nodes} do not reliably reach each other through Services",
+    Stage.DNS: "a Pod on {node} does not reliably resolve the name of a Service",
+    Stage.PASSED: "Pods work on {nodes}",
+}
+
+
+class ObservedPod:
+    """One test Pod, as it was last read."""
+
+    def __init__(self, name: str, node: str) -> None:
+        self.name = name
+        self.node = node
+        # By container. Empty until its kubelet has reported.
+        self.states: JsonObject = {}
+        # Why it cannot run.
+        self.obstacle = ""
+        self.lacks_room = False
+
+    def refresh(self, kube: Kube) -> None:
+        pod = kube.get(f"{PODS_PATH}/{self.name}")
+        status = (pod or {}).get("status") or {}
+        # Ignore any sidecars that an admission webhook has added.
+        self.states = {
+            container["name"]: container.get("state") or {}
+            for container in status.get("containerStatuses") or ()
+            if container["name"] in ("server", "service", "dns", "external")
+        }
+        self.lacks_room = str(status.get("reason")).startswith("OutOf")
+        self.obstacle = sanitize(_find_obstacle(status, self.states)) if pod else "it was deleted"
+
+    @property
+    def has_started(self) -> bool:
+        waits = any("waiting" in each or _is_start_error(each) for each in self.states.values())
+        return bool(self.states) and not waits and not self.obstacle
+
+    def read_start_failure(self, kube: Kube) -> str:
+        """Return the kubelet's reason, if any, for not starting it."""
+        for state in filter(_is_start_error, self.states.values()):
+            return _format_failure(state["terminated"])
+        events = []
+        # The events only explain a failure, and must not replace it with another.
+        with suppress(UnreachableError):
+            query = {"fieldSelector": f"involvedObject.name={self.name}"}
+            events = kube.list_all(EVENTS_PATH, query)
+        events.sort(key=lambda event: event.get("lastTimestamp") or event.get("eventTime") or "")
+        for event in reversed(events):
+            if event.get("type") == "Warning":
+                return _format_failure(event)
+            if event.get("reason") in PROGRESS_EVENTS:
+                # The kubelet has moved on since any warning, for example to a slow image pull.
+                break
+        return ""
+
+
 class PodPair:
     """A Pod on a node and one on its peer, each with a Service."""
 
     def __init__(self, kube: Kube, owner: str, node: str, peer: str, created_at: float) -> None:
         self._kube = kube
-        self._owner = owner
-        self.node = node
-        self.peer = peer
+        self._labels = {OWNER_LABEL: owner, "probe": (pair_id := secrets.token_hex(5))}
+        self.node, self.peer = node, peer
+        self.node_pod = ObservedPod(f"node-{pair_id}", node)
+        self.peer_pod = ObservedPod(f"peer-{pair_id}", peer)
+        self.pods = (self.node_pod, self.peer_pod)
         # When its latest Pod was created.
         self.created_at = created_at
-        self._id = secrets.token_hex(5)
-        self._node_pod = f"node-{self._id}"
-        self._peer_pod = f"peer-{self._id}"
-        self.stage = Stage.UNKNOWN
-        # Whether a kubelet has reported on either Pod.
-        self.is_acknowledged = False
-        # Why a Pod cannot run, by node name.
-        self.obstacles: dict[str, str] = {}
-        # The nodes whose Pod runs.
-        self.started: set[str] = set()
-        # The nodes whose kubelet has rejected its Pod for lack of room.
-        self.full: set[str] = set()
-        self._node_states: JsonObject = {}
-        self._peer_states: JsonObject = {}
 
     def start_on_peer(self, image: str) -> None:
         """Create the peer's Pod. It can pass no check before ``start_on_node``."""
-        checks = {"service": self._create_service(self._node_pod)}
-        self._create_pod(self._peer_pod, self.peer, image, checks)
+        self._create_pod(self.peer_pod, image, {"service": self._create_service(self.node_pod)})
 
-    def start_on_node(self, image: str, now: float, external_target: str = "") -> None:
+    def start_on_node(self, image: str, now: float, external_target: str) -> None:
         """Create the node's Pod, which must also reach ``external_target``, if given."""
         self.created_at = now
-        peer_service = self._create_service(self._peer_pod)
-        checks = {"service": peer_service, "dns": join_host_port(self._peer_pod, PORT)}
+        checks = {
+            "service": self._create_service(self.peer_pod),
+            "dns": join_host_port(self.peer_pod.name, PORT),
+        }
         if external_target:
             checks["external"] = external_target
-        self._create_pod(self._node_pod, self.node, image, checks)
+        self._create_pod(self.node_pod, image, checks)
 
-    def is_peer_usable(self) -> bool:
-        """Return whether the peer's Pod can still run, and none of its containers has exited."""
-        states = self._read_container_states(self._peer_pod, self.peer)
-        return not self.obstacles and not any("terminated" in state for state in states.values())
+    def is_peer_usable(self, now: float) -> bool:
+        pod = self.peer_pod
+        pod.refresh(self._kube)
+        has_exited = any("terminated" in state for state in pod.states.values())
+        return now - self.created_at < MAX_PEER_AGE_S and not pod.obstacle and not has_exited
 
     def delete(self) -> None:
         # A test's result still holds, and ``PodTest.clean_up`` deletes what remains.
         with suppress(UnreachableError, ConflictError):
-            delete_objects(self._kube, {"labelSelector": f"probe={self._id}"})
+            delete_objects(self._kube, {"labelSelector": f"probe={self._labels['probe']}"})
 
-    def refresh(self) -> None:
-        """Read the Pods, and update the attributes."""
-        self.obstacles = {}
-        node_states = self._read_container_states(self._node_pod, self.node)
-        node_runs = _have_started(node_states) and not self.obstacles
-        peer_states = self._read_container_states(self._peer_pod, self.peer)
-        peer_runs = _have_started(peer_states) and self.peer not in self.obstacles
-        self._node_states, self._peer_states = node_states, peer_states
-        self.is_acknowledged = bool(node_states or peer_states)
-        self.started = {
-            name for name, runs in ((self.node, node_runs), (self.peer, peer_runs)) if runs
+    @property
+    def stage(self) -> Stage:
+        if not self.node_pod.has_started:
+            return Stage.START
+        if not self.peer_pod.has_started:
+            return Stage.UNKNOWN
+        running = {
+            name
+            for pod in self.pods
+            for name, state in pod.states.items()
+            if name != "server" and "terminated" not in state
         }
-        if not node_runs:
-            self.stage = Stage.START
-        else:
-            self.stage = _find_stage(node_states, peer_states) if peer_runs else Stage.UNKNOWN
+        if not running:
+            return Stage.PASSED
+        return Stage.DNS if running == {"dns"} else Stage.TRAFFIC
+
+    @property
+    def has_ended(self) -> bool:
+        return self.stage == Stage.PASSED or any(pod.obstacle for pod in self.pods)
 
     def is_starting(self) -> bool:
         """Return whether a Pod has yet to start, and nothing indicates that it will not."""
-        awaited = self.node if self.stage == Stage.START else self.peer
-        if self.stage > Stage.START or awaited in self.obstacles or not self.is_acknowledged:
+        awaited = self._find_awaited_pod()
+        if not awaited or awaited.obstacle or not any(pod.states for pod in self.pods):
             return False
-        return self.read_start_failure() is None
+        return not awaited.read_start_failure(self._kube)
 
-    def read_start_failure(self) -> str | None:
-        """Return the kubelet's reason, if any, for not starting the Pod that the pair waits for."""
-        if self.stage == Stage.START:
-            pod, states = self._node_pod, self._node_states
-        else:
-            pod, states = self._peer_pod, self._peer_states
-        for state in states.values():
-            if _is_start_error(state):
-                return _format_failure(state["terminated"])
-        query = {"fieldSelector": f"involvedObject.name={pod}"}
-        try:
-            events = self._kube.list_all(EVENTS_PATH, query)
-        except UnreachableError:
-            # The events only explain a failure, and must not replace it with another.
-            return None
-        events = [
-            event
-            for event in events
-            if event.get("type") == "Warning" or event.get("reason") in PROGRESS_EVENTS
-        ]
-        events.sort(key=lambda event: event.get("lastTimestamp") or event.get("eventTime") or "")
-        # A warning is outdated if the kubelet has moved on, for example to a slow image pull.
-        if not events or events[-1].get("type") != "Warning":
-            return None
-        return _format_failure(events[-1])
+    def describe(self) -> str:
+        if pod := self._find_awaited_pod():
+            symptom = f"the test Pod on {pod.node} does not start"
+            reason = pod.obstacle or pod.read_start_failure(self._kube)
+            return f"{symptom}: {reason}" if reason else symptom
+        nodes = " and ".join(dict.fromkeys([self.node, self.peer]))
+        return SYMPTOMS[self.stage].format(node=self.node, nodes=nodes)
 
-    def _build_metadata(self, name: str) -> JsonObject:
-        return {"name": name, "labels": {OWNER_LABEL: self._owner, "probe": self._id, "pod": name}}
+    def _find_awaited_pod(self) -> ObservedPod | None:
+        return next((pod for pod in self.pods if not pod.has_started), None)
 
-    def _create_pod(self, name: str, node: str, image: str, checks: Mapping[str, str]) -> None:
-        self._kube.create(PODS_PATH, build_pod(self._build_metadata(name), node, image, checks))
+    def _build_metadata(self, pod: ObservedPod) -> JsonObject:
+        return {"name": pod.name, "labels": {**self._labels, "pod": pod.name}}
 
-    def _create_service(self, name: str) -> str:
+    def _create_pod(self, pod: ObservedPod, image: str, checks: Mapping[str, str]) -> None:
+        self._kube.create(PODS_PATH, build_pod(self._build_metadata(pod), pod.node, image, checks))
+
+    def _create_service(self, pod: ObservedPod) -> str:
         """Create the Service of a Pod, and return its address and port."""
         spec = {
-            "selector": {"pod": name},
+            "selector": {"pod": pod.name},
             "ports": [{"port": PORT}],
             # A Pod is no longer Ready once one of its checks has exited.
             "publishNotReadyAddresses": True,
         }
-        manifest = {"metadata": self._build_metadata(name), "spec": spec}
+        manifest = {"metadata": self._build_metadata(pod), "spec": spec}
         # The response is empty if the namespace was just deleted. The Pods are then missing too.
         created = self._kube.create(SERVICES_PATH, manifest).get("spec") or {}
-        return join_host_port(created.get("clusterIP") or name, PORT)
-
-    def _read_container_states(self, name: str, node: str) -> JsonObject:
-        pod = self._kube.get(f"{PODS_PATH}/{name}")
-        if pod is None:
-            self.obstacles[node] = f"the test Pod on {node} was deleted"
-            return {}
-        status = pod.get("status") or {}
-        # Ignore any sidecars that an admission webhook has added.
-        states = {
-            container["name"]: container.get("state") or {}
-            for container in status.get("containerStatuses") or ()
-            if container["name"] in ("server", "service", "dns", "external")
-        }
-        if str(status.get("reason")).startswith("OutOf"):
-            self.full.add(node)
-        if obstacle := _find_obstacle(status, states):
-            self.obstacles[node] = f"the test Pod on {node} cannot run: {sanitize(obstacle)}"
-        return states
+        return join_host_port(created.get("clusterIP") or pod.name, PORT)
 
 
 def _format_failure(failure: JsonObject) -> str:
-    message = sanitize(failure.get("message") or "", MAX_EVENT_LENGTH)
-    return f"{failure.get('reason')}: {message}"
+    return f"{failure.get('reason')}: {sanitize(failure.get('message') or '', MAX_EVENT_LENGTH)}"
 
 
 def _is_start_error(state: JsonObject) -> bool:
@@ -273,38 +287,16 @@ def _is_start_error(state: JsonObject) -> bool:
     return (state.get("terminated") or {}).get("reason") == "StartError"
 
 
-def _find_obstacle(status: JsonObject, states: JsonObject) -> str | None:
+def _find_obstacle(status: JsonObject, states: JsonObject) -> str:
     if status.get("phase") == "Failed" and status.get("reason"):
         return f"{status['reason']}: {status.get('message')}"
     for name, state in states.items():
-        waiting = state.get("waiting") or {}
+        waiting, ended = state.get("waiting") or {}, state.get("terminated")
         if waiting.get("reason") in IMAGE_ERRORS:
             return f"{waiting['reason']}: {waiting.get('message')}"
-        terminated = state.get("terminated")
-        if (
-            terminated
-            and not _is_start_error(state)
-            and (terminated["exitCode"] or name == "server")
-        ):
-            return f"its container {name} exited with {terminated['exitCode']}; check probe_image"
-    return None
-
-
-def _have_started(states: JsonObject) -> bool:
-    return bool(states) and not any(
-        "waiting" in state or _is_start_error(state) for state in states.values()
-    )
-
-
-def _find_stage(node_states: JsonObject, peer_states: JsonObject) -> Stage:
-    running = {
-        name
-        for name, state in (*node_states.items(), *peer_states.items())
-        if name != "server" and "terminated" not in state
-    }
-    if not running:
-        return Stage.PASSED
-    return Stage.DNS if running == {"dns"} else Stage.TRAFFIC
+        if ended and not _is_start_error(state) and (ended["exitCode"] or name == "server"):
+            return f"its container {name} exited with {ended['exitCode']}; check probe_image"
+    return ""
 
 
 def delete_objects(kube: Kube, query: Mapping[str, str] | None = None) -> None:

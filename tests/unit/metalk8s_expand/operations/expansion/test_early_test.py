@@ -3,7 +3,7 @@
 import mock
 import pytest
 
-from metalk8s_expand.operations.expansion.verify.pod_verification import EarlyTest
+from metalk8s_expand.operations.expansion.verify.pod_verification import NodeTrial
 from metalk8s_expand.platform.errors import UnreachableError
 from tests.simulation.cluster import Cluster
 
@@ -92,7 +92,7 @@ def test_earlier_outage_of_dns_does_not_excuse_a_broken_infra_node(metalk8s):
 
 
 def test_node_that_cannot_be_tested_yet_is_checked_once_a_second(clock):
-    early = EarlyTest(mock.Mock(), clock)
+    early = NodeTrial(mock.MagicMock(run=mock.Mock(clock=clock)), mock.Mock())
     can_start = mock.Mock(return_value=False)
 
     for _ in range(20):

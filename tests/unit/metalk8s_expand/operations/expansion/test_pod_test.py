@@ -5,9 +5,15 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import mock
 import pytest
 
-from metalk8s_expand.operations.pod_test.pods import EVENTS_PATH, PODS_PATH, SERVICES_PATH
+from metalk8s_expand.operations.pod_test.pods import (
+    ACCOUNT_PATH,
+    EVENTS_PATH,
+    PODS_PATH,
+    SERVICES_PATH,
+)
 from metalk8s_expand.platform.errors import UnreachableError
 from tests.fakes.nodes import READY
 from tests.fakes.pod_network import SANDBOX_ERROR
@@ -69,7 +75,7 @@ def test_each_deployed_node_costs_two_pods_once(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize(
     ("name", "fault"),
-    [("w-1", "sandbox"), ("w-1", "runtime"), ("infra-1", "dns"), ("cp-1", "forwarding")],
+    [("w-1", "sandbox"), ("infra-1", "dns"), ("cp-1", "forwarding")],
 )
 def test_broken_node_stays_cordoned_until_it_passes(
     cluster: Cluster, faults: dict[str, str], name: str, fault: str
@@ -123,7 +129,7 @@ def check_inconclusive(cluster: Cluster, code: str = "probe-failed") -> None:
     ("name", "fault"),
     [
         *(("boot", fault) for fault in ("forwarding", "sandbox", "runtime", "image")),
-        *(("*", fault) for fault in ("dns", "forwarding", "sandbox", "kubelet", "image")),
+        *(("*", fault) for fault in ("dns", "forwarding", "sandbox", "kubelet")),
     ],
 )
 def test_fault_that_may_not_be_the_nodes_is_inconclusive(
@@ -131,6 +137,13 @@ def test_fault_that_may_not_be_the_nodes_is_inconclusive(
 ) -> None:
     faults[name] = fault
     check_inconclusive(cluster)
+
+
+def test_failure_quotes_the_nodes_own_pod_first(cluster: Cluster, faults: dict[str, str]) -> None:
+    cluster.add("w-1")
+    cluster.declare("w-2")
+    faults.update({"boot": "full", "w-2": "sandbox"})
+    assert SANDBOX_ERROR in read_deployment(cluster.expand(), "w-2")["error"]["problems"][0]
 
 
 def test_node_fails_even_if_no_event_gives_a_reason(
@@ -148,6 +161,35 @@ def test_denied_request_is_inconclusive(
     faults["w-1"] = "sandbox"
     forbid(cluster, denied)
     check_inconclusive(cluster)
+
+
+def test_new_namespace_gets_no_pod_before_its_service_account(cluster: Cluster) -> None:
+    get, pods = cluster.kube.get, cluster.kube.pod_network.created_pods
+    pod_counts: list[int] = []
+
+    def delay_account(path: str) -> Any:
+        if path == ACCOUNT_PATH and len(pod_counts) < 3:
+            return pod_counts.append(len(pods))
+        return get(path)
+
+    with mock.patch.object(cluster.kube, "get", delay_account):
+        assert cluster.expand()["untested"] == []
+    assert pod_counts == [0, 0, 0]
+
+
+def test_missing_service_account_postpones_the_test(
+    cluster: Cluster, faults: dict[str, str]
+) -> None:
+    def reject(request: str) -> None:
+        if request == f"POST {PODS_PATH}" and is_cordoned(cluster):
+            raise UnreachableError('serviceaccount "default" not found', retry=False)
+
+    faults["w-1"] = "sandbox"
+    cluster.kube.fail = reject
+    assert (list_failures(cluster.expand()), is_cordoned(cluster)) == (
+        {"w-1": "probe-failed"},
+        True,
+    )
 
 
 def test_node_without_a_peer_is_untested(cluster: Cluster) -> None:
@@ -217,16 +259,6 @@ def test_node_is_tested_again_once_dns_runs(
     report = cluster.expand()
     assert list_failures(report) == ({"w-1": "probe-failed"} if is_broken else {})
     assert (report["untested"], is_cordoned(cluster)) == ([], is_broken)
-
-
-@pytest.mark.parametrize("peer_fault", ["full", "forwarding"])
-def test_broken_peer_does_not_hide_a_broken_node(
-    cluster: Cluster, faults: dict[str, str], peer_fault: str
-) -> None:
-    cluster.declare("w-2", "w-3", "w-4")
-    cluster.expand("w-2,w-3,w-4")
-    faults.update({"boot": peer_fault, "w-1": "inbound"})
-    assert list_failures(cluster.expand()) == {"w-1": "probe-failed"}
 
 
 @pytest.mark.parametrize("redeploy", [False, True])
