@@ -462,7 +462,7 @@ class TestJobOfAKilledRun:
         error = nodes["w-3"]["error"]
         assert (error["retcode"], nodes["w-2"]["ok"]) == (9, True)
         assert "job 44" in error["text"]
-        assert "remove_node w-3" in error["hint"]
+        assert "salt w-3 saltutil.kill_job" in error["hint"]
         assert (removal["ok"], cluster.is_removed("w-3")) == (True, True)
         assert max(map(len, removal["notes"])) < 3000
 
@@ -483,6 +483,8 @@ class TestJobOfAKilledRun:
         nodes = index_nodes(cluster.expand(selection))
 
         assert (nodes["cp-2"]["error"]["retcode"], list_deployed(cluster)) == (9, ["w-3"])
+        # That could leave a voter that never starts.
+        assert "kill_job" not in str(nodes.get("cp-1"))
 
     def test_other_member_waits_for_its_end(self, cluster):
         self.leave_job(cluster, "cp-1")

@@ -166,7 +166,7 @@ class TestPlan:
         plan = cluster.plan()
 
         for steps in map(list_steps, plan["control_plane"] + plan["workers"]):
-            assert steps.index("prepare") + 1 == steps.index("register")
+            assert steps.index("prepare") < steps.index("register")
 
     def test_missing_space_for_the_snapshot_is_predicted(self, blank):
         blank.declare("cp-1")

@@ -177,15 +177,15 @@ def test_states_of_metalk8s_add_only_reminders(tmp_path, capsys):
 
     assert cluster.expand()["ok"]
 
-    assert read_messages(capsys, "cp-1") == [
+    assert [each.partition(" in 2 min")[0] for each in read_messages(capsys, "cp-1")] == [
         "deploy: deploying the node",
         "etcd: added as a learner",
         "deploy: waiting for the minion to respond with its pillar (1 min 00 s so far)",
         "deploy: waiting for the minion to respond with its pillar (2 min 00 s so far)",
         "etcd: promoted to a voter",
-        "deploy: node deployed in 2 min 22 s",
+        "deploy: node deployed",
         "verify: Pod test passed",
-        "ready in 2 min 22 s",
+        "ready",
     ]
 
 

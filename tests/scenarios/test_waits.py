@@ -194,4 +194,4 @@ def test_wait_after_the_canary_names_the_condition(cluster, capsys):
     cluster.expand()
 
     lines = capsys.readouterr().err.splitlines()
-    assert "=True" in next(line for line in lines if "waiting for w-1" in line)
+    assert "=True" in next(line for line in lines if "canary: waiting" in line)

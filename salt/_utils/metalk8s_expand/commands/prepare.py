@@ -63,7 +63,7 @@ class Prepare(Expand):
         with cluster.cache_reads():
             snapshot = read_snapshot(cluster)
             errors: list[ExpandError | None] = []
-            plan = planner.plan_and_check(
+            plan, warnings = planner.plan_and_check(
                 cluster, snapshot, settings, request, options.plan, ctx.clock, errors.append
             )
             saved = approvals.offer(ctx.opts, plan.kind, serialize_plan(plan, settings, request))
@@ -79,5 +79,5 @@ class Prepare(Expand):
                 # The run compares the digest before it checks the hosts.
                 saved = {**serialize_plan(checked, settings, request), "digest": saved["digest"]}
         error = next(filter(None, errors), None)
-        preview = ExpansionPreview(checked, saved, error, plan.warnings, hosts, options.dry_run)
+        preview = ExpansionPreview(checked, saved, error, warnings, hosts, options.dry_run)
         return Preview(preview.as_dict(), partial(render_plan, preview), error, bool(checked.waves))

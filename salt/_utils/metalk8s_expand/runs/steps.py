@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
-from typing import Any, TypedDict
+from typing import Any
 
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.messages import Text
@@ -79,13 +79,6 @@ class Step:
     action: str = ""
 
 
-class PlannedStepData(TypedDict):
-    """A planned step, as it appears in JSON output."""
-
-    name: str
-    reason: str
-
-
 @dataclass(frozen=True)
 class PlannedStep:
     """A step that a node needs, and why."""
@@ -97,7 +90,7 @@ class PlannedStep:
     def name(self) -> str:
         return self.step.name.value
 
-    def as_dict(self) -> PlannedStepData:
+    def as_dict(self) -> dict[str, str]:
         return {"name": self.name, "reason": str(self.reason)}
 
 

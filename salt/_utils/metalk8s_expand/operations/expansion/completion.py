@@ -16,13 +16,13 @@ from metalk8s_expand.operations.expansion.deferred import find_deferred_work
 from metalk8s_expand.operations.expansion.installers import group_by_installer
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.plan import Plan
-from metalk8s_expand.operations.expansion.scheduling import skip_if_stopped
 from metalk8s_expand.operations.expansion.verify import final_checks
 from metalk8s_expand.platform.clock import run_task
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.messages import Notice, label_with_node
 from metalk8s_expand.runs.plans import RESTART_PROXIES, UPDATE_PROXIES
 from metalk8s_expand.runs.reports.report import FollowUpData, PhaseName
+from metalk8s_expand.runs.steps import StepName
 
 
 def finish_run(
@@ -124,7 +124,8 @@ def _update_proxies(expansion: Expansion, plan: Plan) -> None:
         required=frozenset(plan.deferred_work.get(UPDATE_PROXIES, ())),
         restartable=frozenset(plan.deferred_work.get(RESTART_PROXIES, ())),
         failed=frozenset(expansion.errors),
-        silent=frozenset(plan.silent_minions) | plan.reconnecting.intersection(expansion.errors),
+        silent=frozenset(plan.silent_minions)
+        | (plan.select(StepName.RECONNECT) & expansion.errors.keys()),
         new_masters=frozenset(name for name, roles in new_roles.items() if MASTER in roles),
     )
     proxy_update.update_proxies(expansion, scope)
@@ -136,12 +137,12 @@ def _wait_for_recovery(expansion: Expansion, plan: Plan, already_unready: Collec
         expansion.problems += final_checks.wait_for_recovery(expansion, plan, already_unready)
     except Exception:
         for each in plan.waiting:
-            if each.name not in expansion.errors and not skip_if_stopped(expansion, each.name):
+            if each.name not in expansion.errors and not expansion.skip_if_stopped(each.name):
                 expansion.errors[each.name] = DeployError(
                     "the node was not healthy, and its recovery could not be verified",
                     code="recovery-unverified",
-                    problems=each.problems,
-                    hint=each.hint,
+                    problems=each.diagnosis.problems,
+                    hint=each.diagnosis.hint,
                     log=verification.LOG_LOCATION,
                 )
         raise

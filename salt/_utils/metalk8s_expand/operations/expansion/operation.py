@@ -20,18 +20,17 @@ from metalk8s_expand.operations.expansion.request import ExpandOptions
 from metalk8s_expand.operations.learners import Learner
 from metalk8s_expand.operations.pod_test.runner import PodTest, PodTestImages
 from metalk8s_expand.operations.preflight.checks.context import HostFacts
-from metalk8s_expand.operations.preflight.findings import PreflightResult
-from metalk8s_expand.platform.errors import ExpandError, PreflightError
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject
 from metalk8s_expand.platform.salt.orchestrations import Orchestrations
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import Operation
-from metalk8s_expand.runs.output.events import StepState
-from metalk8s_expand.runs.reports.report import NodeReport, PhaseLog, StepResult
-from metalk8s_expand.runs.steps import HOST_CHECKS, StepName
+from metalk8s_expand.runs.reports.report import NodeReport, PhaseLog
+from metalk8s_expand.runs.slow_master import MasterLoad
+from metalk8s_expand.runs.steps import StepName
 
 RETRY_HINT = "fix these problems and run the same command again"
 MINION_LOG = "/var/log/salt/minion on the node"
+REJECTED_CODE = "node-rejected"
 
 
 @dataclass
@@ -58,52 +57,45 @@ class NodeProgress:
 
 @dataclass
 class Expansion(Operation):
-    """The state and results of one ``expand`` run, shared by the steps of all its nodes.
-
-    All sets and mappings are keyed by node name.
-    """
+    """The state and results of one run. All sets and mappings are keyed by node name."""
 
     options: ExpandOptions = field(default_factory=ExpandOptions, kw_only=True)
     orchestrations: Orchestrations = field(kw_only=True)
     # Detects whether kubelets have renewed their Leases since the run started.
     heartbeats: HeartbeatWatch = field(kw_only=True)
+    plan: Plan = field(default_factory=Plan)
+    # The part of it that has been passed to the scheduler so far.
+    plans: dict[str, NodePlan] = field(default_factory=dict)
     nodes: defaultdict[str, NodeProgress] = field(default_factory=lambda: defaultdict(NodeProgress))
+    master_load: MasterLoad = field(default_factory=MasterLoad)
     # Nodes that an earlier run has begun to add, without reporting their follow-up.
     resumed: frozenset[str] = frozenset()
-    # The peer URLs of the plan's learners that have yet to be cleaned up, by node.
+    # The peer URLs of the plan's learners that have yet to be cleaned up.
     leftover_learners: dict[str, str] = field(default_factory=dict)
-    # Nodes that have to be left cordoned if they fail, because their verification has not ended.
-    unverified: set[str] = field(default_factory=set)
-    # The whole plan, once its execution has begun.
-    plan: Plan = field(default_factory=Plan)
-    # The plans that have been passed to the scheduler so far.
-    plans: dict[str, NodePlan] = field(default_factory=dict)
     # The etcd learners that this run has added.
     learners: dict[str, Learner] = field(default_factory=dict)
-    # Whether a monitor reports on the Pod network, so that it can be verified.
-    monitors_pod_network: bool = False
+    # Nodes that have to be left cordoned if they fail, because their verification has not ended.
+    unverified: set[str] = field(default_factory=set)
     # Whether the node rejoins on the host that this run has wiped, which has kept its volumes.
     keeps_disks: bool = False
 
     @classmethod
-    def create(cls, run: RunContext, settings: Settings, options: ExpandOptions) -> Expansion:
-        """Return the initial state of an expansion.
-
-        The journal may list Nodes that an interrupted run created and no kubelet has reported on.
-        They count as created by this run, so that it can delete them if their deployment fails.
-        """
+    def create(
+        cls, run: RunContext, settings: Settings, options: ExpandOptions, plan: Plan
+    ) -> Expansion:
         recorded = run.journal.record.nodes
         expansion = cls(
             replace(run, ensure_alone=running_operations.watch(run)),
             settings,
+            options=options,
             orchestrations=run.cluster.orchestrations(declared=len(settings.nodes)),
             heartbeats=watch_heartbeats(run.cluster.kube),
+            plan=plan,
             resumed=frozenset(name for name, node in recorded.items() if node.is_joining),
-            options=options,
         )
+        # This run may delete a Node that an interrupted one has created, if its deployment fails.
         for name, node in recorded.items():
-            if node.is_created:
-                expansion.nodes[name].is_created = True
+            expansion.nodes[name].is_created = node.is_created
         return expansion
 
     @cached_property
@@ -135,11 +127,13 @@ class Expansion(Operation):
         """The drains come last, so one list serves them all."""
         return self.run.cluster.kube.nodes()
 
+    @property
+    def monitors_pod_network(self) -> bool:
+        return self.plan.pod_network is not None
+
     def may_stop(self, pod: PodObject) -> bool:
         """Return whether a Pod is one that its node's drain could not keep away."""
-        if not self.plans[pod["spec"]["nodeName"]].has_step(StepName.DRAIN):
-            return False
-        return (
+        return self.plans[pod["spec"]["nodeName"]].has_step(StepName.DRAIN) and (
             bool(drain_rules.select_daemon_set_pods([pod]))
             or drain_rules.tolerates_cordon(pod)
             or self.run.workloads.count_spare(drain_rules.get_workload(pod)) > 0
@@ -151,52 +145,37 @@ class Expansion(Operation):
     def is_unsuccessful(self, name: str) -> bool:
         return name in self.errors or name in self.skipped
 
-    def build_node_reports(self, plan: Plan) -> list[NodeReport]:
-        """Return a report for each node of the plan, and for any other node that has failed.
+    def describe_stop(self) -> str | None:
+        """Return why a node is skipped, if a stop has been requested."""
+        requested_by = self.run.stop_requested()
+        return f"the run was stopped before it began ({requested_by})" if requested_by else None
 
-        The Pod test can fail on a node that the plan left unchanged.
-        """
-        planned_steps = {
-            node_plan.name: tuple(step.name for step in node_plan.steps) for node_plan in plan.nodes
-        }
+    def skip_if_stopped(self, name: str) -> bool:
+        if reason := self.describe_stop():
+            self.skipped[name] = reason
+        return bool(reason)
+
+    def finish_node(self, node: NodeSpec) -> None:
+        name, journal = node.name, self.run.journal
+        self.nodes[name].is_finished = True
+        with self.attempt(f"the record of {name}"):
+            cordon = ", but still cordoned" if self.nodes[name].stays_cordoned else ""
+            self.announce_success(name, f"ready{cordon}")
+            # Keeping workers until the report would make each write grow with the batch.
+            if not node.is_control_plane:
+                journal.update(name, is_joining=False)
+            journal.node_finished(name)
+
+    def build_node_reports(self) -> list[NodeReport]:
+        """The Pod test can also fail on a node that the plan left unchanged."""
+        planned = {each.name: tuple(s.name for s in each.steps) for each in self.plan.nodes}
         return [
-            replace(self.build_node_report(name), planned_steps=planned_steps.get(name, ()))
-            for name in dict.fromkeys([*planned_steps, *self.errors])
+            replace(self.build_node_report(name), planned_steps=planned.get(name, ()))
+            for name in dict.fromkeys([*planned, *self.errors])
         ]
-
-    def record_host_checks(self, plan: Plan, hosts: PreflightResult) -> None:
-        """Add each host's SSH and preflight results to the report, and send them as Salt events.
-
-        An unreachable host gets no preflight event. The hosts that failed are skipped.
-        """
-        progress = self.run.progress
-
-        def publish(name: str, step: StepName, error: ExpandError | None) -> None:
-            state = StepState.FAILED if error else StepState.DONE
-            progress.step(name, step, state, hosts.elapsed, None, error)
-
-        for node in plan.hosts_to_check:
-            name = node.name
-            has_passed = name not in hosts.failed
-            self.record(name, StepResult(HOST_CHECKS, hosts.started, hosts.elapsed, has_passed))
-            publish(name, StepName.CHECK_SSH, hosts.unreachable.get(name))
-            if name not in hosts.unreachable:
-                error = None if has_passed else PreflightError(hosts.reasons[name])
-                publish(name, StepName.PREFLIGHT, error)
-            if node.is_etcd and name in hosts.facts:
-                self.nodes[name].etcd_host_facts = hosts.facts[name]
-        for name, facts in hosts.facts.items():
-            self.nodes[name].has_salt_leftovers = bool(facts.get("salt_paths"))
-            self.nodes[name].machine_id = facts.get("machine_id")
-        for name in hosts.former_nodes:
-            self.nodes[name].is_former_node = True
-        self.skipped = dict(hosts.reasons)
 
 
 def ensure_not_terminating(expansion: Expansion, node: NodeSpec, operation: str) -> None:
-    """Raise ConflictError if deletion of the Node has been requested since the plan was made.
-
-    ``operation`` names what was about to be done to the node, for the error message.
-    """
+    """Raise ConflictError if deletion of the Node has been requested since the plan was made."""
     node_obj = expansion.run.cluster.kube.node(node.name)
     termination.ensure_not_terminating(node_obj, operation, node)

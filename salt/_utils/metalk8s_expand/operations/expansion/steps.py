@@ -1,21 +1,17 @@
-"""The steps that the ``expand`` command can run to add or repair a node, in order.
+"""The steps that add or repair a node, in order. ``EXPANSION_STEPS``, at the end, lists them.
 
-Start at ``EXPANSION_STEPS``, at the end. In each entry, ``purpose`` says what is true after the
-step, ``reason`` returns why a node needs it or None if it is skipped, and ``run`` does the work.
-``reason_if_changed`` also selects the step whenever another one changes the node. The first two
-steps have no ``run``, because all hosts are checked together beforehand.
+Planning gives a node each step whose ``reason_to_...`` returns a reason, and nothing else adds or
+skips one. ``scheduling`` decides when they start, and they end at the node's first failure.
 
-A node that planning rejects gets no steps. A node's steps end at its first failure, and
-``scheduling`` skips whole nodes after a stop, or after a failure that would affect them, too.
+A deployment restarts services, so it is only planned for the problems that it fixes. Any other may
+go away by itself: the kubelet waits up to five minutes to restart a crash-looping Pod.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
 from functools import partial
 
-from metalk8s_expand.cluster.etcd import members as etcd_members
+from metalk8s_expand.cluster.etcd.members import format_peer_url
 from metalk8s_expand.cluster.health import verification
 from metalk8s_expand.cluster.hosts import abandoned_hosts, minion_key, prepared_hosts, roster
 from metalk8s_expand.cluster.nodes import health
@@ -30,17 +26,16 @@ from metalk8s_expand.cluster.workloads.loss_rules import Departure
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import unmark_stale
 from metalk8s_expand.deployments.interface.traits import EtcdJoin
 from metalk8s_expand.operations.drain import Drain
-from metalk8s_expand.operations.expansion import cordons, deploy
-from metalk8s_expand.operations.expansion.deploy import run_orchestration
+from metalk8s_expand.operations.expansion import cordons
+from metalk8s_expand.operations.expansion.deploy import Orchestration
 from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.operation import (
     RETRY_HINT,
     Expansion,
     ensure_not_terminating,
 )
-from metalk8s_expand.operations.expansion.planning import refusals
-from metalk8s_expand.operations.expansion.planning.plan import NodePlan
-from metalk8s_expand.operations.expansion.planning.repair_rules import NodeDiagnosis, RoleChange
+from metalk8s_expand.operations.expansion.planning.plan import NEVER_DEPLOYED, NodePlan
+from metalk8s_expand.operations.expansion.planning.refusals import find_voter_problems
 from metalk8s_expand.operations.expansion.roles import label_node, revert_roles
 from metalk8s_expand.operations.expansion.verify import pod_verification
 from metalk8s_expand.operations.expansion.verify.node_verification import verify_node
@@ -50,63 +45,74 @@ from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.registration.blockers import describe_displaced
 from metalk8s_expand.operations.registration.orphaned_pods import wait_for_orphaned_pods
 from metalk8s_expand.platform.clock import Task, Wait, poll_problems, retry
+from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.errors import QuorumError
-from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject
 from metalk8s_expand.platform.messages import Hint, Notice, Text
 from metalk8s_expand.platform.salt.no_op_states import OVERRIDES_KEY
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, PREPARATION
 from metalk8s_expand.runs.output.progress import WaitNotice
-from metalk8s_expand.runs.steps import PlannedStep, Step, StepName
+from metalk8s_expand.runs.slow_master import wait_for_services
+from metalk8s_expand.runs.steps import Step, StepName
 
-# How long to wait for the control plane to become healthy.
 HEALTH_TIMEOUT_S = 120.0
 
-NEVER_DEPLOYED = "it was never deployed"
-AWAITS_RECOVERY = "it is deployed but unhealthy, so expand only waits for it to recover"
+
+def reason_to_check_host(plan: NodePlan) -> str | None:
+    return "the expansion will change the host" if reason_to_deploy(plan) else None
 
 
-def drain_node(expansion: Expansion, node: NodeSpec) -> Task[str]:
+def reason_to_prepare(plan: NodePlan) -> str | None:
+    return plan.preparation_gap
+
+
+def prepare_host(expansion: Expansion, node: NodeSpec) -> Task[None]:
+    """Install software on a host that may have no Node, and record that for later runs."""
+    run, plan, progress = expansion.run, expansion.plans[node.name], expansion.nodes[node.name]
+    # For one that is prepared already, ``waiting_hosts.suspend`` does the work after the run.
+    if not plan.is_prepared:
+        states = plan.adjustments.preparation
+        assert states is not None, "the step is only planned if the deployment supports it"
+        yield from wait_for_services(
+            run, node.name, StepName.PREPARE, plan.traits.required_services
+        )
+        # A host that has the cluster's secrets never counts as prepared.
+        if not progress.is_former_node:
+            prepared_hosts.mark_started(run.cluster, node, progress.machine_id)
+            run.trusted_hosts[node.name] = node
+        _set_up_salt_ssh(expansion, node)
+        # The states depend on whether an earlier attempt has installed the minion.
+        set_up = partial(get_installer(run.cluster, node).set_up_preparation, run, node, states)
+        yield from Orchestration(expansion, node, StepName.PREPARE, PREPARATION).run(set_up)
+        # After a failure, the job may still be running and need the entry.
+        roster.delete_entry(run.cluster.opts, node.name)
+        if not progress.is_former_node:
+            prepared_hosts.mark_finished(run.cluster, node, progress.machine_id)
+    progress.is_prepared = True
+
+
+def _set_up_salt_ssh(expansion: Expansion, node: NodeSpec) -> None:
     run = expansion.run
-    update = expansion.plans[node.name].update
-    assert update is not None, "only an existing Node is drained"
-    ensure_not_terminating(expansion, node, "drain")
-    yield from cordons.hold(expansion, node.name)
-    drain = Drain(
-        run,
-        Departure(update.before, ()),
-        run.workloads.limit(expansion.plan.consent, node.name),
-        expansion.plan.drain_timeout_s,
-        Hint(
-            "declare its previous labels and taints, and run ",
-            run.build_command(dry_run=expansion.options.is_reviewed),
-        ),
-        lambda: expansion.future_nodes,
-        update.displaces,
-    )
-    summary = yield from drain.evict()
-    yield from drain.wait_for_recovery()
-    wait = Wait("the API to respond", cordons.WRITE_TIMEOUT_S, hint=RETRY_HINT)
-    yield from retry(wait, partial(drain.save, is_finished=True), run.clock)
-    return summary
+    if expansion.plans[node.name].traits.uses_salt_ssh:
+        roster.store_entry(run.cluster.opts, expansion.settings, node, node.name)
+    if expansion.nodes[node.name].has_salt_leftovers and not expansion.is_prepared(node.name):
+        get_installer(run.cluster, node).clear_salt_leftovers(run, expansion.settings, node)
+
+
+def reason_to_check_health(plan: NodePlan) -> str | None:
+    is_needed = plan.node.is_control_plane and _is_changed(plan)
+    return "the control plane must be able to do without the node" if is_needed else None
 
 
 def wait_for_control_plane(expansion: Expansion, node: NodeSpec) -> Task[None]:
-    """Wait until it is safe for this control-plane node to join. Raises QuorumError on timeout.
-
-    The control plane must be healthy, and etcd must be able to add or restart the node's member
-    without losing its quorum.
-    """
+    """Wait until etcd can add or restart the node's member without losing its quorum."""
     ensure_not_terminating(expansion, node, "add")
-    run = expansion.run
-    cluster = run.cluster
-    node_plan = expansion.plans[node.name]
+    run, cluster = expansion.run, expansion.run.cluster
 
     def find_problems() -> list[Notice]:
         snapshot = read_snapshot(cluster)
-        problems = cluster_checks.find_health_problems(
+        return cluster_checks.find_health_problems(
             cluster, snapshot, expansion.settings, [node]
-        )
-        return problems or refusals.find_problems(cluster, snapshot.members or (), [node_plan])
+        ) or find_voter_problems(cluster, snapshot.members or (), [expansion.plans[node.name]])
 
     wait = Wait(
         "the control plane to be healthy",
@@ -120,39 +126,80 @@ def wait_for_control_plane(expansion: Expansion, node: NodeSpec) -> Task[None]:
     yield from poll_problems(wait, notice.watch(find_problems), run.clock)
 
 
-def register_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
-    """Create the Node object, or update it to match the node's entry in the pillar.
+def reason_to_drain(plan: NodePlan) -> str | None:
+    if plan.displaced:
+        return describe_displaced(plan.displaced)
+    return None if plan.displaced is None else "an earlier run has not finished its drain"
 
-    A new Node is first recorded as created by this run, so that a rollback may delete it.
-    """
-    kube = expansion.run.cluster.kube
-    node_obj = kube.node(node.name)
-    if node_registration.may_have_stale_proxy(expansion.run.cluster, node.name, node_obj):
-        expansion.nodes[node.name].has_stale_proxy = True
+
+def drain_node(expansion: Expansion, node: NodeSpec) -> Task[str]:
+    run = expansion.run
+    update = expansion.plans[node.name].update
+    assert update is not None, "only an existing Node is drained"
+    ensure_not_terminating(expansion, node, "drain")
+    yield from cordons.hold(expansion, node.name)
+    preview = run.build_command(dry_run=expansion.options.is_reviewed)
+    drain = Drain(
+        run,
+        Departure(update.before, ()),
+        run.workloads.limit(expansion.plan.consent, node.name),
+        expansion.plan.drain_timeout_s,
+        Hint("declare its previous labels and taints, and run ", preview),
+        lambda: expansion.future_nodes,
+        update.displaces,
+    )
+    summary = yield from drain.evict()
+    yield from drain.wait_for_recovery()
+    wait = Wait("the API to respond", cordons.WRITE_TIMEOUT_S, hint=RETRY_HINT)
+    yield from retry(wait, partial(drain.save, is_finished=True), run.clock)
+    return summary
+
+
+def reason_to_revert_roles(plan: NodePlan) -> str | None:
+    if reverted := plan.role_change.reverted:
+        return f"an earlier run began to add {', '.join(reverted)}, but that is no longer declared"
+    return None
+
+
+def reason_to_register(plan: NodePlan) -> str | None:
+    if plan.node_obj is None:
+        return "no Node of this name exists"
+    # Other nodes act on role labels, so the deploy step sets new ones at the last moment.
+    if not plan.changes or plan.role_change.added:
+        return None
+    return f"the Node differs from the declaration in {format_count(len(plan.changes), 'field')}"
+
+
+def register_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
+    run, plan, progress = expansion.run, expansion.plans[node.name], expansion.nodes[node.name]
+    node_obj = run.cluster.kube.node(node.name)
+    if node_registration.may_have_stale_proxy(run.cluster, node.name, node_obj):
+        progress.has_stale_proxy = True
     if node_obj is None:
-        yield from wait_for_orphaned_pods(expansion.run, node.name)
-    if expansion.plans[node.name].has_step(StepName.DEPLOY):
+        yield from wait_for_orphaned_pods(run, node.name)
+    if plan.has_step(StepName.DEPLOY):
         is_prepared = expansion.is_prepared(node.name)
         yield from expansion.hosts.ensure_only_host(node, StepName.REGISTER, is_prepared)
     if node_obj is None:
-        expansion.run.journal.node_created(node.name)
-        expansion.nodes[node.name].is_created = True
-    elif expansion.plans[node.name].is_joining:
+        # Only then may a rollback delete it.
+        run.journal.node_created(node.name)
+        progress.is_created = True
+    elif plan.is_joining:
         # Its kubelet or an operator may have created it, and its labels attract workloads.
         yield from cordons.hold(expansion, node.name)
     node_registration.register(
-        kube,
-        node,
-        is_proxy_stale=expansion.nodes[node.name].has_stale_proxy,
-        may_stop=expansion.may_stop,
+        run.cluster.kube, node, is_proxy_stale=progress.has_stale_proxy, may_stop=expansion.may_stop
     )
+
+
+def reason_to_reconnect(plan: NodePlan) -> Text | None:
+    return plan.diagnosis.reconnect_reason
 
 
 def reconnect_minion(expansion: Expansion, node: NodeSpec) -> Task[None]:
     """Restart the minion over SSH, and accept its key if it matches the one on the host."""
     ensure_not_terminating(expansion, node, "reconnect")
-    run = expansion.run
-    cluster = run.cluster
+    run, cluster = expansion.run, expansion.run.cluster
     access = roster.build_settings(cluster.opts, expansion.settings)
     [target] = roster.build_ssh_targets([node], access)
     attempts = minion_key.reconnect(
@@ -169,133 +216,93 @@ def reconnect_minion(expansion: Expansion, node: NodeSpec) -> Task[None]:
         yield pause
 
 
-def prepare_host(expansion: Expansion, node: NodeSpec) -> Task[None]:
-    """Install software on the host, without joining it to the cluster."""
-    # For a prepared host, ``waiting_hosts.suspend`` does the work at the end of the run.
-    if expansion.plans[node.name].prepares_ahead:
-        yield from _prepare_ahead(expansion, node)
-    expansion.nodes[node.name].is_prepared = True
-
-
-def _prepare_ahead(expansion: Expansion, node: NodeSpec) -> Task[None]:
-    """Prepare a host that may have no Node, and record that for later runs."""
-    run = expansion.run
-    states = expansion.plans[node.name].adjustments.preparation
-    assert states is not None, "the step is only planned if the deployment supports it"
-    traits = expansion.plans[node.name].traits
-    yield from deploy.wait_for_services(run, node, StepName.PREPARE, traits)
-    # A host that has the cluster's secrets never counts as prepared.
-    is_new = not expansion.nodes[node.name].is_former_node
-    machine_id = expansion.nodes[node.name].machine_id
-    if is_new:
-        prepared_hosts.mark_started(run.cluster, node, machine_id)
-        run.trusted_hosts[node.name] = node
-    _set_up_salt_ssh(expansion, node)
-    # The states depend on whether an earlier attempt has installed the minion.
-    set_up = partial(get_installer(run.cluster, node).set_up_preparation, run, node, states)
-    yield from run_orchestration(expansion, node, StepName.PREPARE, PREPARATION, set_up)
-    # After a failure, the job may still be running and need the entry.
-    roster.delete_entry(run.cluster.opts, node.name)
-    if is_new:
-        prepared_hosts.mark_finished(run.cluster, node, machine_id)
-
-
-def _set_up_salt_ssh(expansion: Expansion, node: NodeSpec) -> None:
-    run = expansion.run
-    if expansion.plans[node.name].traits.uses_salt_ssh:
-        roster.store_entry(run.cluster.opts, expansion.settings, node, node.name)
-    if expansion.nodes[node.name].has_salt_leftovers and not expansion.is_prepared(node.name):
-        get_installer(run.cluster, node).clear_salt_leftovers(run, expansion.settings, node)
+def reason_to_deploy(plan: NodePlan) -> Text | None:
+    if not plan.is_deployed:
+        return NEVER_DEPLOYED
+    if added := plan.role_change.added:
+        return f"it takes on {', '.join(added)}"
+    diagnosis = plan.diagnosis
+    return diagnosis.deploy_reason or ("redeploy=True requests it" if diagnosis.redeploy else None)
 
 
 def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
-    """Run the deployment orchestration, which joins the node to the cluster.
-
-    If the plan says so, the node is first added to etcd as a learner. Follow-up work for the Salt
-    states that the run skips is recorded beforehand, so that it survives an interruption.
-
-    A deployed node gets the labels of its new roles only here, once etcd has accepted it.
-    """
-    journal = expansion.run.journal
-    node_plan = expansion.plans[node.name]
-    options = dict(node_plan.traits.options)
-    if expansion.nodes[node.name].is_prepared:
-        options["prepared"] = True
-    adjustments = node_plan.adjustments
-    no_ops = node_plan.no_ops
-    is_prepared = expansion.is_prepared(node.name)
-    yield from deploy.wait_for_services(expansion.run, node, StepName.DEPLOY, node_plan.traits)
+    """Run ``metalk8s.orchestrate.deploy_node``. ``deploy`` repeats it if the host reboots."""
+    run, name, journal = expansion.run, node.name, expansion.run.journal
+    plan = expansion.plans[name]
+    traits, adjustments = plan.traits, plan.adjustments
+    is_prepared = expansion.is_prepared(name)
+    yield from wait_for_services(run, name, StepName.DEPLOY, traits.required_services)
     yield from expansion.hosts.ensure_only_host(node, StepName.DEPLOY, is_prepared)
-    expansion.run.ensure_alone()
+    run.ensure_alone()
     _set_up_salt_ssh(expansion, node)
-    if overrides := adjustments.build_overrides(node.name, is_prepared):
-        options[OVERRIDES_KEY] = overrides
-    if is_prepared and (preparation := adjustments.preparation):
-        no_ops += preparation.repeated
     if adjustments.etcd_join:
         yield from _set_up_etcd_member(expansion, node, adjustments.etcd_join)
-    if node.is_etcd and node_plan.traits.manages_etcd_member:
-        journal.update(node.name, host_learner=etcd_members.format_peer_url(node.address))
-    if node_plan.role_change.added:
+    if node.is_etcd and traits.manages_etcd_member:
+        journal.update(name, host_learner=format_peer_url(node.address))
+    # A deployed node gets the labels of its new roles only now that etcd has accepted it.
+    if plan.role_change.added:
         label_node(expansion, node)
-    yield from cordons.hold_for_deployment(expansion, node.name)
+    yield from cordons.hold_for_deployment(expansion, name)
     if expansion.options.probe is not False:
-        yield from pod_verification.mark_pending(expansion, node.name)
-    _record_start(expansion, node)
+        yield from pod_verification.mark_pending(expansion, name)
+    # What a later run has to finish if this one is interrupted is stored with the job's ID.
+    journal.update(name, deferred=adjustments.deferred_work)
+    if plan.is_joining:
+        journal.update(name, is_joining=True)
     # From here on, the host may have the cluster's secrets.
-    prepared_hosts.forget(expansion.run.cluster, node.name)
-    recheck = partial(_recheck_control_plane, expansion, node)
-    deployment = run_orchestration(
-        expansion, node, StepName.DEPLOY, ORCHESTRATION, lambda: options, no_ops, recheck
-    )
-    yield from pod_verification.start_peer_during(expansion, node.name, deployment)
-    if learner := expansion.learners.get(node.name):
+    prepared_hosts.forget(run.cluster, name)
+
+    def recheck() -> Task[None]:
+        # The deployment may restart a voter, and another may have failed since the health step.
+        learner = expansion.learners.get(name)
+        if node.is_etcd and (learner is None or learner.is_voter):
+            yield from wait_for_control_plane(expansion, node)
+
+    options, no_ops = _adjust_states(expansion, plan)
+    orchestration = Orchestration(expansion, node, StepName.DEPLOY, ORCHESTRATION, no_ops)
+    deployment = orchestration.run(lambda: options, recheck)
+    yield from pod_verification.start_peer_during(expansion, name, deployment)
+    if learner := expansion.learners.get(name):
         # The deployment has normally waited for the promotion, so this returns immediately.
         yield from learner.wait_for_promotion()
-    elif journal.record.get(node.name).host_learner:
-        journal.forget_learner(node.name)
-    _record_success(expansion, node)
+    elif journal.record.get(name).host_learner:
+        journal.forget_learner(name)
+    _record_deployment(expansion, name)
 
 
-def _recheck_control_plane(expansion: Expansion, node: NodeSpec) -> Task[None]:
-    """Repeat the health step before deploying an etcd node, unless its member is a learner.
-
-    The deployment may restart a voter, and another member may have failed since the first check.
-    """
-    learner = expansion.learners.get(node.name)
-    if node.is_etcd and (learner is None or learner.is_voter):
-        yield from wait_for_control_plane(expansion, node)
-
-
-def _record_start(expansion: Expansion, node: NodeSpec) -> None:
-    """Record what a later run has to finish if this one is interrupted during the deployment."""
-    journal = expansion.run.journal
-    node_plan = expansion.plans[node.name]
-    # ``job_started`` stores these before the deployment starts.
-    journal.update(node.name, deferred=node_plan.adjustments.deferred_work)
-    if node_plan.is_joining:
-        journal.update(node.name, is_joining=True)
+def _adjust_states(
+    expansion: Expansion, plan: NodePlan
+) -> tuple[dict[str, object], tuple[str, ...]]:
+    """Return the ``orchestrate`` pillar, and the IDs of the states to skip."""
+    adjustments, options = plan.adjustments, dict(plan.traits.options)
+    is_prepared = expansion.is_prepared(plan.name)
+    if expansion.nodes[plan.name].is_prepared:
+        options["prepared"] = True
+    if overrides := adjustments.build_overrides(plan.name, is_prepared):
+        options[OVERRIDES_KEY] = overrides
+    no_ops = adjustments.no_ops
+    if uncordon := plan.traits.uncordon_state.format(node=plan.name):
+        no_ops += (uncordon,)
+    if is_prepared and adjustments.preparation:
+        no_ops += adjustments.preparation.repeated
+    return options, no_ops
 
 
-def _record_success(expansion: Expansion, node: NodeSpec) -> None:
-    if expansion.plans[node.name].traits.uses_salt_ssh:
-        roster.delete_entry(expansion.run.cluster.opts, node.name)
-    expansion.nodes[node.name].is_created = False
-    expansion.run.journal.update(node.name, is_created=False, unfinished=None)
-    with expansion.attempt(f"the update of the former hosts of {node.name}"):
-        abandoned_hosts.forget_current(expansion.run.cluster, node.name)
-    if expansion.nodes[node.name].has_stale_proxy:
-        with expansion.attempt(f"the removal of the API proxy label of {node.name}"):
-            unmark_stale(expansion.run.cluster.kube, [node.name])
+def _record_deployment(expansion: Expansion, name: str) -> None:
+    cluster = expansion.run.cluster
+    if expansion.plans[name].traits.uses_salt_ssh:
+        roster.delete_entry(cluster.opts, name)
+    expansion.nodes[name].is_created = False
+    expansion.run.journal.update(name, is_created=False, unfinished=None)
+    with expansion.attempt(f"the update of the former hosts of {name}"):
+        abandoned_hosts.forget_current(cluster, name)
+    if expansion.nodes[name].has_stale_proxy:
+        with expansion.attempt(f"the removal of the API proxy label of {name}"):
+            unmark_stale(cluster.kube, [name])
 
 
 def _set_up_etcd_member(expansion: Expansion, node: NodeSpec, etcd_join: EtcdJoin) -> Task[None]:
-    """Get etcd and the host ready for the member that the deployment is about to start.
-
-    A learner left by an earlier run is promoted or removed first. If the node then has no member,
-    this waits until etcd can safely add one, clears any old etcd Pod and data from the host, and
-    adds a learner if ``etcd_join`` requests one.
-    """
+    """Get etcd and the host ready for the member that the deployment is about to start."""
     run = expansion.run
     facts = expansion.nodes[node.name].etcd_host_facts
     assert facts is not None, "a host is only deployed after its preflight"
@@ -310,9 +317,7 @@ def _set_up_etcd_member(expansion: Expansion, node: NodeSpec, etcd_join: EtcdJoi
         address = installer.read_chosen_address(minions, node.name)
         return address if address in other_addresses else None
 
-    learner = Learner(
-        run, node.name, etcd_members.format_peer_url(node.address), find_other_address
-    )
+    learner = Learner(run, node.name, format_peer_url(node.address), find_other_address)
     if outcome := (yield from learner.promote_or_remove()):
         run.progress(node.name, StepName.DEPLOY, Hint(outcome, "; an earlier run had added it"))
     if learner.find_member() is not None:
@@ -325,150 +330,38 @@ def _set_up_etcd_member(expansion: Expansion, node: NodeSpec, etcd_join: EtcdJoi
         expansion.learners[node.name] = learner
 
 
-def uncordon_node(expansion: Expansion, node: NodeSpec) -> None:
-    """Allow Pods to be scheduled on the node, if it was this tool that cordoned it."""
-    node_registration.uncordon(expansion.run.cluster.kube, node.name, declared=node)
-
-
-@dataclass(frozen=True)
-class DeclaredNode:
-    """The observed state of a node that the pillar lists, from which its steps are selected."""
-
-    # The Node in the API, or None if it is not registered.
-    node_obj: NodeObject | None
-    # The number of fields in which the Node differs from its declaration.
-    change_count: int
-    # None if the node was not examined. A deployed node then counts as unhealthy.
-    condition: NodeDiagnosis | None
-    # The Pods that those differences would stop, or None if it needs no drain.
-    displaced: Sequence[PodObject] | None = None
-
-    @property
-    def role_change(self) -> RoleChange:
-        return self.condition.role_change if self.condition else RoleChange()
-
-
-def plan_preparation(
-    node_plan: NodePlan,
-    gaps: Mapping[str, str | None],
-    recorded: Collection[str],
-    is_in_pillar: bool,
-) -> NodePlan:
-    """Return the node's plan with its prepare step, or marked as prepared.
-
-    ``gaps`` says what each new host lacks, or None if it is prepared. Hosts that cannot be prepared
-    ahead of their turn are absent, and their deployment does that work. ``recorded`` has those that
-    an earlier run has begun to prepare.
-    """
-    if node_plan.name not in gaps:
-        return node_plan
-    gap = gaps[node_plan.name]
-    if gap is None:
-        return replace(node_plan, is_prepared=True)
-    # Until it has a Node, the states cannot find a host that is not in the pillar.
-    if node_plan.adjustments.preparation is None or not is_in_pillar:
-        return node_plan
-    return add_prepare_step(replace(node_plan, was_prepared=node_plan.name in recorded), gap)
-
-
-def add_prepare_step(node_plan: NodePlan, reason: str) -> NodePlan:
-    """Return the plan of a node to deploy, with its host prepared ahead of its turn."""
-    steps = [*node_plan.steps, PlannedStep(PREPARE_STEP, reason)]
-    steps.sort(key=lambda planned: EXPANSION_STEPS.index(planned.step))
-    return replace(node_plan, steps=tuple(steps), prepares_ahead=True)
-
-
-def reason_to_drain(node: DeclaredNode) -> str | None:
-    if node.displaced is None:
-        return None
-    if node.displaced:
-        return describe_displaced(node.displaced)
-    return "an earlier run has not finished its drain"
-
-
-def reason_to_revert_roles(node: DeclaredNode) -> str | None:
-    if reverted := node.role_change.reverted:
-        return f"an earlier run began to add {', '.join(reverted)}, but that is no longer declared"
+def reason_to_verify(plan: NodePlan) -> str | None:
+    if _is_changed(plan):
+        return "every change is verified"
+    if plan.diagnosis.problems or health.find_ready_problems(plan.node_obj or {}):
+        return "it is deployed but unhealthy, so expand only waits for it to recover"
     return None
 
 
-def reason_to_register(node: DeclaredNode) -> str | None:
-    if node.node_obj is None:
-        return "no Node of this name exists"
-    # Other nodes act on role labels, so the deploy step sets new ones at the last moment.
-    if not node.change_count or node.role_change.added:
-        return None
-    noun = "field" if node.change_count == 1 else "fields"
-    return f"the Node differs from the declaration in {node.change_count} {noun}"
-
-
-def reason_to_reconnect(node: DeclaredNode) -> Text | None:
-    if node.condition is None:
-        return None
-    return node.condition.reconnect_reason
-
-
-def reason_to_deploy(node: DeclaredNode) -> Text | None:
-    if node.node_obj is None or not health.is_deployed(node.node_obj):
-        return NEVER_DEPLOYED
-    if node.condition is None:
-        return None
-    if added := node.role_change.added:
-        return f"it takes on {', '.join(added)}"
-    if node.condition.deploy_reason:
-        return node.condition.deploy_reason
-    return "redeploy=True requests it" if node.condition.redeploy else None
-
-
-def reason_to_check_host(node: DeclaredNode) -> str | None:
-    return "the expansion will change the host" if reason_to_deploy(node) else None
-
-
-def reason_to_verify(node: DeclaredNode) -> str | None:
-    if node.condition is None or node.condition.problems:
-        return AWAITS_RECOVERY
-    return AWAITS_RECOVERY if health.find_ready_problems(node.node_obj or {}) else None
-
-
-def reason_to_uncordon(node: DeclaredNode) -> str | None:
-    """Return why the node will have to be uncordoned, or None if it will not.
-
-    This extension creates each new Node cordoned, and only removes a cordon that it has set itself.
-    """
-    if node.node_obj is None:
+def reason_to_uncordon(plan: NodePlan) -> str | None:
+    """Only a cordon of our own is ever removed."""
+    node_obj = plan.node_obj
+    if node_obj is None:
         return "a new Node is cordoned until it is verified"
-    if node.displaced is not None:
+    if plan.displaced is not None:
         return "the drain cordons it, unless someone else has"
-    if awaits_pod_test(node.node_obj) and not reason_to_deploy(node):
+    if awaits_pod_test(node_obj) and not reason_to_deploy(plan):
         return "it has not passed the Pod test since its deployment"
-    if has_claimed_cordon(node.node_obj):
+    if has_claimed_cordon(node_obj):
         return "it has not been verified since its deployment"
-    return (
-        "it is still cordoned from its registration" if is_cordoned_by_us(node.node_obj) else None
-    )
+    return "it is still cordoned from its registration" if is_cordoned_by_us(node_obj) else None
 
 
-def list_steps_in_turn(node_plan: NodePlan) -> list[Step]:
-    """Return what runs when it is the node's turn: all but the work that was done ahead."""
-    health_check = [HEALTH_STEP] if node_plan.node.is_control_plane else []
-    return [*health_check, *node_plan.join_steps]
+def uncordon_node(expansion: Expansion, node: NodeSpec) -> None:
+    node_registration.uncordon(expansion.run.cluster.kube, node.name, declared=node)
 
 
-# No plan lists this step. ``list_steps_in_turn`` puts it first for every control-plane node.
-HEALTH_STEP = Step(
-    name=StepName.HEALTH,
-    purpose="the control plane is healthy, before a control-plane node joins",
-    run=wait_for_control_plane,
-    changes=False,
-)
-# ``plan_preparation`` adds this step, once the deployment has been inspected.
-PREPARE_STEP = Step(
-    name=StepName.PREPARE,
-    purpose="a new host has its minion, packages and images; the cluster is unchanged",
-    run=prepare_host,
-)
+def _is_changed(plan: NodePlan) -> bool:
+    return any(step.changes and step.reason and step.reason(plan) for step in EXPANSION_STEPS)
 
-EXPANSION_STEPS = (
+
+# The first two have no ``run``, because ``host_checks`` does them for all nodes together.
+EXPANSION_STEPS: tuple[Step, ...] = (
     Step(
         name=StepName.CHECK_SSH,
         purpose="the host accepts SSH connections with the declared key",
@@ -483,7 +376,19 @@ EXPANSION_STEPS = (
         run=None,
         changes=False,
     ),
-    PREPARE_STEP,
+    Step(
+        name=StepName.PREPARE,
+        purpose="a new host has its minion, packages and images; the cluster is unchanged",
+        reason=reason_to_prepare,
+        run=prepare_host,
+    ),
+    Step(
+        name=StepName.HEALTH,
+        purpose="the control plane is healthy, before one of its nodes is changed",
+        reason=reason_to_check_health,
+        run=wait_for_control_plane,
+        changes=False,
+    ),
     Step(
         name=StepName.DRAIN,
         purpose="the Pods that new labels or taints displace have moved, and are Ready again",
@@ -508,7 +413,6 @@ EXPANSION_STEPS = (
         reason=reason_to_reconnect,
         run=reconnect_minion,
     ),
-    HEALTH_STEP,
     Step(
         name=StepName.DEPLOY,
         purpose="the node has joined the cluster with its declared roles",
@@ -520,7 +424,6 @@ EXPANSION_STEPS = (
         purpose="the node is healthy and matches the declaration; a deployed one runs Pods",
         reason=reason_to_verify,
         run=verify_node,
-        reason_if_changed="every change is verified",
         changes=False,
     ),
     Step(

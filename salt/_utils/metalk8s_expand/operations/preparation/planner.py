@@ -10,17 +10,17 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.deployments.interface.traits import Adjustments
-from metalk8s_expand.operations.expansion.planning import planner
+from metalk8s_expand.operations.expansion.planning.builder import choose_steps
 from metalk8s_expand.operations.expansion.planning.plan import (
     ExpansionPreview,
     NodePlan,
     Plan,
-    WaveData,
+    Wave,
 )
+from metalk8s_expand.operations.expansion.planning.planner import Planner
 from metalk8s_expand.operations.expansion.planning.preview import select_nodes
 from metalk8s_expand.operations.expansion.planning.render import conclude_preview
-from metalk8s_expand.operations.expansion.request import ExpandRequest
-from metalk8s_expand.operations.expansion.steps import PREPARE_STEP
+from metalk8s_expand.operations.expansion.request import ExpandRequest, PlanOptions
 from metalk8s_expand.operations.preflight.cluster_checks import check_cluster
 from metalk8s_expand.operations.preflight.render import render_preflight
 from metalk8s_expand.operations.queue.diagnosis import predict_early_joins
@@ -32,9 +32,8 @@ from metalk8s_expand.platform.messages import Command, Hint, Notice, build_comma
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.plans import Refuse
-from metalk8s_expand.runs.steps import PlannedStep, StepName
+from metalk8s_expand.runs.steps import StepName
 
-HOST_WAVE = "hosts"
 STEPS = (StepName.CHECK_SSH, StepName.PREFLIGHT, StepName.PREPARE)
 
 TABLE_HEADER = ("host", "roles", "version", "reason")
@@ -52,19 +51,9 @@ class PreparationPlan(Plan):
         return build_command("prepare", name, dry_run=True)
 
     @property
-    def preparing(self) -> list[str]:
-        return [node_plan.name for node_plan in self.nodes if node_plan.steps]
-
-    @property
-    def waves(self) -> list[WaveData]:
-        wave: WaveData = {"title": HOST_WAVE, "at_once": self.max_parallel, "nodes": self.preparing}
-        if self.requested_parallel is not None:
-            wave["wanted"] = self.requested_parallel
-        return [wave] if wave["nodes"] else []
-
-    @property
-    def concurrency(self) -> int:
-        return min(self.max_parallel, len(self.preparing))
+    def waves(self) -> list[Wave]:
+        names = [each.name for each in self.nodes if each.steps]
+        return [Wave("hosts", self.max_parallel, names, self.requested_parallel)] if names else []
 
 
 def reject_former_nodes(plan: Plan, names: Collection[str]) -> Plan:
@@ -82,67 +71,48 @@ def plan_and_check(
     clock: Clock,
     refuse: Refuse,
     earlier_jobs: Collection[str] = (),
-) -> PreparationPlan:
+) -> tuple[PreparationPlan, list[Notice]]:
+    """Return the plan and its warnings."""
     # No node joins, so etcd need not be able to take another member.
     refuse(check_cluster(cluster, snapshot, settings, [], earlier_jobs))
-    plan = _compute_plan(cluster, snapshot, settings, request, clock, refuse)
-    refuse(approvals.find_change(cluster.opts, settings, plan, digest, plan.preview_command))
-    refuse(plan.rejection)
-    return plan
-
-
-def _compute_plan(
-    cluster: ClusterContext,
-    snapshot: ClusterSnapshot,
-    settings: Settings,
-    request: ExpandRequest,
-    clock: Clock,
-    refuse: Refuse,
-) -> PreparationPlan:
     names, skipped = select_nodes(cluster, snapshot, settings, request, refuse)
     selected = [node.name for node in settings.select_nodes(names)]
-    deployed = {name for name, obj in snapshot.nodes.items() if health.is_deployed(obj)}
-    new = [name for name in selected if name not in deployed]
-    node_plans = planner.compute_plan(cluster, snapshot, settings, new, clock).nodes if new else ()
+    new = [name for name in selected if not health.is_deployed(snapshot.nodes.get(name, {}))]
+    planner = Planner(cluster, snapshot, settings, clock)
+    drafts = planner.compute(new, PlanOptions()).nodes if new else ()
     is_trusted = cluster.keys().is_accepted
-    prepared = tuple(
-        each.name for each in node_plans if each.is_prepared and not is_trusted(each.name)
-    )
-    unchanged = deployed.union(prepared)
+    prepared = tuple(e.name for e in drafts if e.is_prepared and not is_trusted(e.name))
+    remaining = set(new).difference(prepared)
     plan = PreparationPlan(
-        nodes=tuple(
-            _limit_to_preparation(settings, each)
-            for each in node_plans
-            if each.name not in unchanged
-        ),
-        unchanged=tuple(name for name in selected if name in unchanged),
+        nodes=tuple(_limit_to_preparation(settings, e) for e in drafts if e.name in remaining),
+        unchanged=tuple(name for name in selected if name not in remaining),
         max_parallel=settings.max_parallel,
         prepared=prepared,
-        preview_command=request.build_preview_command("prepare", dry_run=True),
     )
-    limited = planner.limit_to_master_capacity(cluster, plan, plan.preparing)
-    warnings = predict_early_joins(cluster.opts, cluster.kube, [*plan.preparing, *prepared])
-    if limited.capacity_warning:
-        warnings.append(limited.capacity_warning)
-    return replace(
-        plan,
-        max_parallel=limited.max_parallel,
-        requested_parallel=limited.requested_parallel,
-        warnings=(*skipped.values(), *warnings),
-    )
+    preparing = sorted(plan.select(StepName.PREPARE))
+    # The risks so far are those of joining.
+    planner.risks.clear()
+    plan = planner.fit_to_master(plan, len(preparing))
+    preview_command = request.build_preview_command("prepare", dry_run=True)
+    refuse(approvals.find_change(cluster.opts, settings, plan, digest, preview_command))
+    refuse(plan.rejection)
+    early_joins = predict_early_joins(cluster.opts, cluster.kube, [*preparing, *prepared])
+    return plan, [*skipped.values(), *early_joins, *planner.risks]
 
 
-def _limit_to_preparation(settings: Settings, node_plan: NodePlan) -> NodePlan:
+def _limit_to_preparation(settings: Settings, draft: NodePlan) -> NodePlan:
     """Return a node's plan without anything that changes the cluster."""
-    adjustments = Adjustments(preparation=node_plan.adjustments.preparation)
-    reduced = replace(node_plan, steps=(), changes=(), adjustments=adjustments)
-    if node_plan.is_prepared:
-        # Its host may be off, so it is not checked.
+    wanted: Collection[StepName] = STEPS
+    if draft.is_prepared:
         reason = "it is prepared, but the master still trusts its minion"
-        return replace(reduced, steps=(PlannedStep(PREPARE_STEP, reason),))
-    if not node_plan.prepares_ahead:
-        return replace(reduced, blocker=node_plan.blocker or _explain_blocker(settings, node_plan))
-    return replace(reduced, steps=tuple(step for step in node_plan.steps if step.name in STEPS))
+        draft = choose_steps(replace(draft, preparation_gap=reason))
+        # Its host may be off, so it is not checked.
+        wanted = [StepName.PREPARE]
+    elif not draft.prepares_ahead:
+        draft = draft.reject(draft.blocker or _explain_blocker(settings, draft))
+    steps = tuple(step for step in draft.steps if step.name in wanted)
+    adjustments = Adjustments(preparation=draft.adjustments.preparation)
+    return replace(draft, steps=steps, changes=(), adjustments=adjustments)
 
 
 def _explain_blocker(settings: Settings, node_plan: NodePlan) -> Notice:

@@ -137,9 +137,7 @@ class QueueWorker:
             # Another run may have added or removed a node before this one took the lock.
             self._skip(settings, names)
             plan = self._record_attempts_and_select_nodes(plan.without(self._skipped))
-            omitted = set(names).difference(plan.unchanged, self._attempted)
-            warnings = tuple(each for each in plan.warnings if each.node not in omitted)
-            return _put_failed_last(replace(plan, warnings=warnings), requests_before)
+            return _put_failed_last(plan, requests_before)
 
         report = self.expand(names, self._choose_lock_timeout(), select_nodes)
         nodes = load_report(report).nodes

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from typing import Any, TypeVar
 
 from metalk8s_expand.cluster.context import ClusterContext
@@ -20,28 +20,15 @@ from metalk8s_expand.cluster.workloads.recovery import PodFilter
 from metalk8s_expand.cluster.workloads.recovery_rules import DISTURBANCE_ANNOTATION
 from metalk8s_expand.operations.registration import blockers, ownership_record
 from metalk8s_expand.operations.registration.ownership_store import StoredRecord
-from metalk8s_expand.platform.errors import ConflictError, ExpandError, SettingsError
+from metalk8s_expand.platform.errors import ConflictError, ExpandError
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import AttemptLimit, Kube, retry_on_conflict
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_uid
-from metalk8s_expand.platform.messages import Command, Hint, Notice, join_hints, to_notice
+from metalk8s_expand.platform.messages import Command, Hint, Notice
 
 MAX_ATTEMPTS = 15
 
 Result = TypeVar("Result")
-
-
-@dataclass(frozen=True)
-class RegisteredNodes:
-    """Existing Nodes and their ownership records, by name."""
-
-    nodes: Mapping[str, NodeObject]
-    owned: Mapping[str, OwnedFields]
-    record_errors: Mapping[str, SettingsError]
-
-    def describe_record_error(self, name: str) -> Notice:
-        error = self.record_errors[name]
-        return to_notice(join_hints([error.message, error.hint]))
 
 
 def may_have_stale_proxy(cluster: ClusterContext, name: str, node_obj: NodeObject | None) -> bool:

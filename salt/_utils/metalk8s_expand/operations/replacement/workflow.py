@@ -10,7 +10,7 @@ from typing import Any
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.deployments.cluster_wide import running_operations
-from metalk8s_expand.operations.expansion import deploy, installers, waiting_hosts
+from metalk8s_expand.operations.expansion import installers, waiting_hosts
 from metalk8s_expand.operations.expansion import workflow as expansion_workflow
 from metalk8s_expand.operations.expansion.request import ExpandOptions
 from metalk8s_expand.operations.queue.store import delete_requests
@@ -32,6 +32,7 @@ from metalk8s_expand.runs import approvals, orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.reports.report import OperationResult, PhaseLog, PhaseName
 from metalk8s_expand.runs.reports.storage import read_cluster_state
+from metalk8s_expand.runs.slow_master import wait_for_services
 
 # The first half may have restarted an API server or caused an election.
 HANDOVER_TIMEOUT_S = 30.0
@@ -100,7 +101,7 @@ def _plan(run: RunContext, settings: Settings, request: ReplacementRequest) -> R
     # The old node must not leave while the new one cannot be deployed.
     new = settings.node(request.new)
     traits = installers.get_installer(run.cluster, new).traits
-    run_task(deploy.wait_for_services(run, new, "plan", traits), run.clock)
+    run_task(wait_for_services(run, new.name, "plan", traits.required_services), run.clock)
     with run.keep_alive(interruptible=True):
         run.progress(request.old, "plan", "checking the old node and the new host")
         plan = compute_plan(run.cluster, settings, request, run.clock, run.progress, run)

@@ -209,8 +209,8 @@ def _format_result(node: LoadedNode) -> Segment:
 
 
 def _count_steps(node: LoadedNode) -> str:
-    """Count as the plan does, which lists the host checks apart, and omits ``health``."""
-    succeeded = {step.name for step in node.steps if step.ok} - {StepName.HEALTH}
+    """Count as the plan does, which lists the host checks apart."""
+    succeeded = {step.name for step in node.steps if step.ok}
     if HOST_CHECKS in succeeded:
         succeeded = succeeded - {HOST_CHECKS} | {StepName.CHECK_SSH, StepName.PREFLIGHT}
     if not node.planned_steps:

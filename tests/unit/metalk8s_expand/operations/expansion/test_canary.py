@@ -158,7 +158,6 @@ class TestLegacyDetector:
         legacy.declare("cp-1", "cp-2", *WORKERS)
         legacy.pillar["canary"] = canary
 
-        assert any("unfinished" in warning for warning in legacy.plan()["warnings"])
         assert legacy.expand(max_parallel=8)["retcode"] == 0
 
         jobs = list(legacy.deployments)

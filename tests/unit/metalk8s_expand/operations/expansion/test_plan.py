@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import json
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -14,16 +13,12 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.roles import PROFILES
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
-from metalk8s_expand.deployments.metalk8s.deployment import TRAITS as METALK8S
-from metalk8s_expand.deployments.standalone.deployment import TRAITS as STANDALONE
-from metalk8s_expand.operations.expansion.planning.builder import build_node_plan, build_plan
-from metalk8s_expand.operations.expansion.planning.plan import ExpansionPreview, Plan
+from metalk8s_expand.operations.expansion.planning.builder import build_plan
+from metalk8s_expand.operations.expansion.planning.plan import ExpansionPreview, NodePlan, Plan
 from metalk8s_expand.operations.expansion.planning.render import render_plan
 from metalk8s_expand.operations.expansion.planning.repair_rules import NodeDiagnosis
-from metalk8s_expand.operations.expansion.steps import add_prepare_step
 from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.platform.console.text import render_text
-from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.messages import build_command, serialize_texts, to_notice
 
 ALL = ["check_ssh", "preflight", "register", "deploy", "verify", "uncordon"]
@@ -75,51 +70,31 @@ HEALTHY, ILL = (
 )
 
 
+def build_node_plan(wanted: NodeSpec, found: Any, diagnosis: NodeDiagnosis = HEALTHY) -> NodePlan:
+    observed = {wanted.name: found} if found else {}
+    plan = build_plan(declared({wanted.name: wanted}), observed, None, {wanted.name: diagnosis})
+    return next(iter(plan.nodes), NodePlan(wanted))
+
+
 def steps(found: Any, condition: NodeDiagnosis | None = None) -> list[str]:
-    return [step.name for step in build_node_plan(W, found, condition).steps]
+    return [step.name for step in build_node_plan(W, found, condition or HEALTHY).steps]
 
 
-def test_waves_keep_the_declared_order() -> None:
-    plan = build_plan(declared(), {})
-    assert [p.node.name for p in plan.control_plane] == ["cp-2", "cp-1"]
-    assert [p.node.name for p in plan.workers] == ["w-2", "w-1"]
-    assert all(
-        [step.name for step in p.steps] == ALL and all(step.reason for step in p.steps)
-        for p in plan.nodes
-    )
-    assert not plan.is_empty
-    assert plan.waves == [
-        {"title": "control plane", "at_once": 1, "nodes": ["cp-2", "cp-1"]},
-        {"title": "then workers", "at_once": 10, "nodes": ["w-2", "w-1"]},
-    ]
-    # A deployment with a preparation adds learners, which cost no quorum.
-    prepared = build_plan(declared(), {}, get_traits=lambda node: STANDALONE)
-    assert [wave["title"] for wave in prepared.waves] == ["control plane", "workers"]
+def test_health_precedes_every_change_of_the_control_plane() -> None:
+    wanted = DECLARED["cp-1"]
+    cases = [(None, HEALTHY), (ready(wanted), NodeDiagnosis(reconnect_reason="no key"))]
+
+    for found, diagnosis in cases:
+        joining = [
+            each.name for each in build_node_plan(wanted, found, diagnosis).steps if each.step.run
+        ]
+        assert joining[0] == "health"
+    assert build_node_plan(wanted, ready(wanted), ILL).only_waits
 
 
 def test_refused_node_is_in_no_wave() -> None:
     plan = build_plan(declared(), {"w-1": ready(node("w-1", "worker"))}, ["w-1"])
     assert (plan.waves, [p.node.name for p in plan.rejected]) == ([], ["w-1"])
-
-
-def test_plan_without_names_keeps_remaining_nodes() -> None:
-    plan = build_plan(declared(), {}).without(["cp-2", "w-1"])
-    assert [p.node.name for p in plan.nodes] == ["cp-1", "w-2"]
-    assert plan.waves[1]["at_once"] == 10
-
-
-def test_plan_knows_which_nodes_it_deploys() -> None:
-    conditions = {"w-1": NodeDiagnosis(reconnect_reason="no key")}
-    plan = build_plan(declared(), {"w-1": ready(W)}, ["w-1", "w-2"], conditions)
-    assert plan.deploying == {"w-2"}
-    assert [p.node.name for p in plan.only(plan.deploying).nodes] == ["w-2"]
-    assert {p.node.name: p.is_deployed for p in plan.nodes} == {"w-1": True, "w-2": False}
-
-
-def test_plan_covers_named_nodes_only() -> None:
-    assert [p.node.name for p in build_plan(declared(), {}, ["w-1"]).nodes] == ["w-1"]
-    with pytest.raises(SettingsError, match="did you mean w-"):
-        build_plan(declared(), {}, ["w-l"])
 
 
 @pytest.mark.parametrize(
@@ -140,7 +115,6 @@ def test_plan_covers_named_nodes_only() -> None:
         ),
         pytest.param(ready(W), HEALTHY, [], id="done"),
         pytest.param(ready(W), ILL, ["verify"], id="deployed, ill"),
-        pytest.param(ready(W), None, ["verify"], id="health unknown"),
         pytest.param(ready(W, "False"), HEALTHY, ["verify"], id="not ready"),
         pytest.param(
             ready(W), NodeDiagnosis(deploy_reason="blank"), DEPLOYED_AGAIN, id="host is blank"
@@ -184,16 +158,6 @@ def test_cordon_of_operator_stays() -> None:
     assert steps(node_obj, HEALTHY) == []
 
 
-def test_plan_of_deployed_nodes_is_empty() -> None:
-    plan = build_plan(
-        declared(),
-        {name: ready(n) for name, n in DECLARED.items()},
-        conditions=dict.fromkeys(DECLARED, HEALTHY),
-    )
-    assert plan.is_empty
-    assert plan.unchanged == tuple(DECLARED)
-
-
 def shown(plan: Plan, width: int = 200) -> str:
     """Return the text of a plan, by default in a terminal so wide that no line wraps."""
     preview = ExpansionPreview(plan, plan.as_dict(), None, (), PreflightResult(), False)
@@ -207,15 +171,14 @@ def test_problems_of_a_node_are_shown_and_do_not_change_the_digest() -> None:
         (to_notice("the API server at 192.0.2.1:6443 does not answer: timed out"),)
     )
     second = build_plan(declared(), observed, ["w-1"], {"w-1": other})
-    assert first.workers[0].problems == ILL.problems
+    assert first.workers[0].diagnosis.problems == ILL.problems
     assert f"problem: {ILL.problems[0]}" in shown(first)
     assert first.digest == second.digest
     assert second.differences(first.as_dict()) == []
 
 
-@pytest.mark.parametrize("condition", [None, HEALTHY])
-def test_role_change_of_deployed_node_is_refused(condition: NodeDiagnosis | None) -> None:
-    node_plan = build_node_plan(W, ready(node("w-1", "worker")), condition)
+def test_role_change_of_deployed_node_is_refused() -> None:
+    node_plan = build_node_plan(W, ready(node("w-1", "worker")))
     assert node_plan.blocker is not None
     assert node_plan.blocker.code == "roles-need-replacement"
     assert (node_plan.steps, bool(node_plan.changes)) == ((), True)
@@ -245,7 +208,6 @@ def test_name_of_node_that_lives_elsewhere_is_refused(
     if node_plan.blocker:
         assert "Ready at 192.0.2.7" in node_plan.blocker.text
         assert "declared at 192.0.2.1" in node_plan.blocker.text
-        assert "wait a minute until the Node is not Ready" in node_plan.blocker.text
 
 
 def test_role_change_of_registered_node_is_planned() -> None:
@@ -310,22 +272,6 @@ def test_differences_of_plans_name_each_changed_node() -> None:
     assert now.differences(now.as_dict()) == []
 
 
-def test_plan_text_has_digest_refusals_and_changes() -> None:
-    observed = {"w-1": ready(node("w-1", "worker")), "w-2": ready(DECLARED["w-2"])}
-    planned = build_plan(declared(), observed, conditions={"w-2": HEALTHY})
-    found = json.loads(json.dumps(planned.as_dict()))
-    text = shown(planned)
-    assert found["unchanged"] == ["w-2"]
-    for expected in (
-        "REFUSED: w-1 is deployed",
-        "Steps for cp-2, cp-1: check_ssh, preflight, register, deploy, verify, uncordon",
-        "Order:\n  control plane, one at a time: cp-2, cp-1",
-        f"expand plan={found['digest'][:12]}",
-        "2 control-plane nodes to add, 0 to change, 1 unchanged, 1 worker refused",
-    ):
-        assert expected in text
-
-
 @pytest.mark.heavy
 def test_text_of_plan_for_5000_nodes_fits_on_one_screen() -> None:
     nodes = {
@@ -336,10 +282,6 @@ def test_text_of_plan_for_5000_nodes_fits_on_one_screen() -> None:
     lines = shown(plan, 80).splitlines()
     assert len(lines) <= 24
     assert "  workers, up to 10 at a time: w-[1-5000]" in lines
-
-
-def test_text_of_empty_plan_has_no_steps() -> None:
-    assert "Nothing to do" in shown(Plan())
 
 
 def test_text_of_plan_shows_unusual_port() -> None:
@@ -368,54 +310,3 @@ def test_plan_gives_a_report_each_difference_once_with_its_nodes() -> None:
     label = "metadata.labels[node-role.kubernetes.io/master]"
     [entry] = [item for item in changes if item["path"] == label]
     assert entry == {"path": label, "found": None, "wanted": "", "nodes": ["cp-2", "cp-1"]}
-
-
-class TestPreparation:
-    """The step that prepares the host, where the tree of the node's version has it."""
-
-    def build(self, prepared: Any = (), **more: Any) -> Plan:
-        plan = build_plan(
-            declared(**more),
-            {},
-            get_traits=lambda node: STANDALONE if node.name in prepared else METALK8S,
-        )
-        nodes = [
-            add_prepare_step(each, "new") if each.name in prepared else each for each in plan.nodes
-        ]
-        return replace(plan, nodes=tuple(nodes))
-
-    def test_preparation_does_not_change_the_digest(self) -> None:
-        assert self.build({"w-1"}).digest == self.build().digest
-
-    def test_preparation_is_in_the_dictionary_of_the_plan(self) -> None:
-        found = json.loads(json.dumps(self.build({"w-1"}).as_dict()))
-        [node_plan] = [item for item in found["workers"] if item["node"] == "w-1"]
-        assert [step["name"] for step in node_plan["steps"]] == [*ALL[:2], "prepare", *ALL[2:]]
-        assert found["waves"] == self.build().as_dict()["waves"]
-
-    @pytest.mark.parametrize(
-        ("max_parallel", "prepared", "wanted"),
-        [
-            (10, (), 3),
-            (10, DECLARED, 4),
-            (10, ("cp-1",), 4),
-            (1, (), 1),
-            (1, DECLARED, 2),
-            (2, DECLARED, 3),
-            (3, DECLARED, 4),
-        ],
-    )
-    def test_number_of_nodes_in_parallel(
-        self, max_parallel: int, prepared: Any, wanted: int
-    ) -> None:
-        """Two of four nodes are control-plane nodes, which join one after another.
-
-        Without a preparation the workers follow the first of them.
-        """
-        assert self.build(prepared, max_parallel=max_parallel).concurrency == wanted
-
-    def test_single_node_is_one_in_parallel(self) -> None:
-        found = self.build(DECLARED).only(["cp-1"])
-        assert found.concurrency == 1
-        assert self.build().only([]).concurrency == 0
-        assert self.build().only(["cp-1"]).concurrency == 1

@@ -56,7 +56,7 @@ def test_step_counts_equal_those_of_the_plan(metalk8s):
 def test_time_of_the_host_checks_excludes_planning(metalk8s, slow_down):
     metalk8s.declare("w-1")
 
-    with slow_down(planner, "compute_plan", 7), slow_down(hosts, "collect_cluster_facts", 2):
+    with slow_down(planner, "build_plan", 7), slow_down(hosts, "collect_cluster_facts", 2):
         report = metalk8s.expand()
 
     checks = read_deployment(report, "w-1")["steps"][0]

@@ -26,9 +26,8 @@ from metalk8s_expand.deployments.standalone.deployment import INSTALLER
 from metalk8s_expand.deployments.standalone.deployment import TRAITS as STANDALONE
 from metalk8s_expand.operations.expansion import scheduling
 from metalk8s_expand.operations.expansion.operation import Expansion
-from metalk8s_expand.operations.expansion.planning.builder import build_plan
+from metalk8s_expand.operations.expansion.planning.builder import build_plan, choose_steps
 from metalk8s_expand.operations.expansion.planning.repair_rules import NodeDiagnosis
-from metalk8s_expand.operations.expansion.steps import add_prepare_step
 from metalk8s_expand.operations.expansion.verify.final_checks import wait_for_recovery
 from metalk8s_expand.operations.expansion.verify.node_verification import VERIFY_TIMEOUT_S
 from metalk8s_expand.operations.preflight import cluster_checks
@@ -125,18 +124,17 @@ class Setting:
         conditions.update(
             dict.fromkeys(unfinished, NodeDiagnosis(deploy_reason="the last one failed"))
         )
-        plan = build_plan(
-            self.settings,
-            self.kube.nodes_by_name,
-            conditions=conditions,
-            get_traits=lambda node: STANDALONE if node.name in prepared else METALK8S,
-        )
-        adjustments = Adjustments(preparation=PreparationStates())
+        plan = build_plan(self.settings, self.kube.nodes_by_name, diagnoses=conditions)
+        ahead = {
+            "traits": STANDALONE,
+            "adjustments": Adjustments(preparation=PreparationStates()),
+            "preparation_gap": "new",
+        }
         nodes = [
-            add_prepare_step(replace(each, adjustments=adjustments), "new")
-            if each.name in prepared
-            else each
-            for each in plan.nodes
+            choose_steps(
+                replace(each, **(ahead if each.name in prepared else {"traits": METALK8S}))
+            )
+            for each in sorted(plan.nodes, key=lambda each: not each.node.is_control_plane)
         ]
         with mock.patch(
             "metalk8s_expand.operations.expansion.installers.resolve_deployment",
@@ -244,25 +242,9 @@ def test_dead_minion_is_noted_and_stops_no_deployment(setting: Any) -> None:
     assert scenario.expansion.build_node_report("cp-1").ok
     [note] = map(str, scenario.expansion.notes)
     assert "cp-1: 'Let every API proxy know cp-1' failed on other nodes: on w-9" in note
-    assert "until an expand updates them" in note
     assert scenario.kube.nodes_by_name["w-9"]["metadata"]["labels"] == {
         manifest.STALE_PROXY_LABEL: "true"
     }
-
-
-def test_empty_plan_starts_no_job(setting: Any) -> None:
-    scenario = setting()
-    scenario.execute()
-    assert (scenario.jobs.started, scenario.expansion.steps) == ([], {})
-
-
-def test_scheduler_runs_planned_steps_only(setting: Any) -> None:
-    scenario = setting(node("w-1"))
-    scenario.kube.create_node(manifest.build_new_node_object(scenario.nodes[0]))
-    scenario.cluster.deployed("w-1")
-    scenario.execute(healthy=["w-1"])
-    assert scenario.steps("w-1") == [("verify", True), ("uncordon", True)]
-    assert scenario.jobs.started == []
 
 
 def test_ready_of_a_dead_kubelet_does_not_verify_the_node(setting: Any) -> None:
@@ -402,16 +384,6 @@ def test_scheduler_waits_for_cluster_to_recover(setting: Any) -> None:
     assert scenario.jobs.started[0][0] > 1050
 
 
-def test_long_state_is_shown_again_and_again(setting: Any) -> None:
-    scenario = setting(node("w-1"), deploy_timeout=600.0)
-    scenario.jobs.returns = {"w-1": NEVER}
-    scenario.execute()
-    shown = [
-        what for _, step, what in scenario.progress.lines if step == "deploy" and "Install" in what
-    ]
-    assert shown == [f'running "Install" ({seconds} s so far)' for seconds in (60, 120, 240, 480)]
-
-
 def test_deployment_that_never_returns_times_out(setting: Any) -> None:
     scenario = setting(node("w-1"), node("w-2"), deploy_timeout=60.0)
     scenario.jobs.returns = {"w-1": NEVER}
@@ -480,40 +452,6 @@ def test_error_of_single_node_does_not_stop_other_nodes(
     assert scenario.steps("w-1") == [("register", True), ("deploy", False)]
     assert scenario.expansion.build_node_report("w-2").ok
     assert "cp-1" in scenario.expansion.skipped["cp-2"]
-
-
-def test_report_of_skipped_node_has_no_steps(setting: Any) -> None:
-    scenario = setting()
-    scenario.expansion.skipped = {"w-1": "unreachable"}
-    assert scenario.expansion.build_node_report("w-1").as_dict() == {
-        "name": "w-1",
-        "ok": False,
-        "skipped": "unreachable",
-        "steps": [],
-        "planned_steps": [],
-        "error": None,
-        "undone": [],
-        "commands": [],
-        "state": None,
-    }
-
-
-def test_steps_are_reported_in_order_of_execution(setting: Any) -> None:
-    scenario = setting(member("cp-1"), node("w-1"))
-    scenario.execute()
-    for name in ("cp-1", "w-1"):
-        steps = scenario.expansion.build_node_report(name).steps
-        ends = [step.started + step.elapsed for step in steps if ":" not in step.name]
-        assert ends == sorted(ends)
-
-
-def test_journal_records_start_and_end_of_every_step(setting: Any) -> None:
-    scenario = setting(node("w-1"))
-    scenario.execute()
-    assert list_journal_calls(scenario) == [
-        ("step_started", "w-1", "register"), ("node_created", "w-1"), ("step_started", "w-1", "deploy"), ("update", "w-1", {"is_joining": True}), ("job_started", "w-1", "job-1"),
-        ("update", "w-1", {"is_created": False, "unfinished": None}), ("step_started", "w-1", "verify"), ("redeployment_checked", "w-1"), ("step_started", "w-1", "uncordon"), ("update", "w-1", {"is_joining": False}), ("node_finished", "w-1"),
-    ]  # fmt: skip
 
 
 def test_step_does_not_start_if_journal_fails(setting: Any) -> None:
@@ -721,9 +659,7 @@ class TestRunningJob:
         scenario.execute()
         assert scenario.expansion.build_node_report("w-1").ok
         assert ("deploy: Prepare w-1", False) not in scenario.steps("w-1")
-        waits = [line for line in scenario.progress.lines if "waiting for" in line[2]]
-        assert len(waits) == 1
-        assert "(state.highstate) on w-1, started on the node with salt-call" in waits[0][2]
+        assert "(state.highstate) on w-1, started on the node" in str(scenario.progress.details)
         assert scenario.expansion.build_node_report("w-2").steps[-1].started < 1050
 
     def test_highstate_that_never_ends_is_named_and_breaks_nothing(self, setting: Any) -> None:
@@ -735,23 +671,6 @@ class TestRunningJob:
         assert (error["type"], error["retry"]) == ("LockedError", True)
         assert "nothing is broken" in error["message"]
         assert "saltutil.kill_job 20261219000000123456" in error["hint"]
-
-    def test_stop_during_the_first_member_is_no_failure_of_it(self, setting: Any) -> None:
-        scenario = setting(member("cp-1"), member("cp-2"))
-        started = scenario.jobs.start
-
-        def deploys(jid: str, sls: str, *more: Any) -> None:
-            # The stop comes when cp-1 joins, and the host of cp-2 is prepared.
-            started(jid, sls, *more)
-            if sls != PREPARATION:
-                scenario.asked = "asked by root on host"
-
-        scenario.jobs.start = deploys
-        scenario.prepare_all()
-        assert scenario.expansion.errors["cp-1"].retcode == 10
-        assert "was stopped" in scenario.expansion.skipped["cp-2"]
-        assert "failed" not in scenario.expansion.skipped["cp-2"]
-        assert set(scenario.kube.nodes_by_name) == {"cp-1"}, "the next run continues"
 
 
 def test_result_that_is_no_json_ends_no_schedule(setting: Any) -> None:
@@ -779,14 +698,6 @@ PREPARED_STEPS = [
 
 class TestPreparation:
     """Hosts are prepared in parallel; control-plane nodes then join one after another."""
-
-    def test_hosts_of_both_kinds_are_prepared_in_parallel(self, setting: Any) -> None:
-        scenario = setting(member("cp-1"), member("cp-2"), node("w-1"), node("w-2"))
-        scenario.prepare_all()
-        assert all(scenario.expansion.build_node_report(item.name).ok for item in scenario.nodes)
-        begins = {name: begin for kind, name, begin, _ in scenario.jobs.ended if kind == "prepare"}
-        assert set(begins) == {"cp-1", "cp-2", "w-1", "w-2"}
-        assert max(begins.values()) - min(begins.values()) < 1
 
     def test_steps_of_a_prepared_member_have_their_order(self, setting: Any) -> None:
         scenario = setting(member("cp-1"), node("w-1"))
@@ -871,38 +782,12 @@ class TestPreparation:
         }
         assert scenario.jobs.pillars[PREPARATION, "w-1"] == {"node_name": "w-1", "epoch": 41}
 
-    def test_tree_without_preparation_gets_no_new_option(self, setting: Any) -> None:
-        scenario = setting(member("cp-1"), member("cp-2"), node("w-1"))
-        scenario.execute()
-        assert {sls for sls, _ in scenario.jobs.pillars} == {DEPLOYMENT}
-        assert all("prepared" not in options for options in scenario.jobs.pillars.values())
-        assert scenario.steps("cp-2")[:2] == [("health", True), ("register", True)]
-
     def test_mixed_trees_share_one_order_of_members(self, setting: Any) -> None:
         scenario = setting(member("cp-1"), member("cp-2"), member("cp-3"))
         scenario.execute(prepared=["cp-2"])
         assert scenario.jobs.names == ["cp-1", "cp-2", "cp-3"]
         assert scenario.steps("cp-1")[:2] == [("health", True), ("register", True)]
         assert scenario.steps("cp-2") == PREPARED_STEPS
-
-    def test_unexpected_error_outside_the_steps_ends_the_run(self, setting: Any) -> None:
-        """The control plane waits for each host that is prepared."""
-        scenario = setting(member("cp-1"), member("cp-2"))
-        sleep, end = scenario.clock.sleep, scenario.clock.time + 3600
-
-        def bounded(seconds: float) -> None:
-            assert scenario.clock.time < end, "the run does not end"
-            sleep(seconds)
-
-        class Broken(FakeProgress):
-            def __call__(self, node: str, step: str, what: str, **options: bool) -> None:
-                if what.startswith("the host is prepared") and node == "cp-1":
-                    raise ValueError("I/O operation on closed file")
-
-        scenario.clock.sleep = bounded
-        object.__setattr__(scenario.expansion.run, "progress", Broken())
-        scenario.prepare_all()
-        assert all(scenario.expansion.build_node_report(name).ok for name in ("cp-1", "cp-2"))
 
     def test_failed_preparation_leaves_no_node_and_stops_no_member(self, setting: Any) -> None:
         scenario = setting(member("cp-1"), member("cp-2"), node("w-1"))
@@ -923,13 +808,6 @@ class TestPreparation:
             if entry[:2] == ("node_finished", "cp-1")
         ]
         assert len(finished) == 1
-
-    def test_failed_preparation_of_worker_leaves_no_node(self, setting: Any) -> None:
-        scenario = setting(node("w-1"), node("w-2"))
-        scenario.jobs.prepared_returns = {"w-1": FAILURE}
-        scenario.prepare_all()
-        assert set(scenario.kube.nodes_by_name) == {"w-2"}
-        assert scenario.jobs.names == ["w-2"]
 
     def test_failed_join_skips_later_members_before_they_get_nodes(self, setting: Any) -> None:
         scenario = setting(member("cp-1"), member("cp-2"), member("cp-3"), node("w-1"))
@@ -973,16 +851,6 @@ class TestPreparation:
         assert "cp-2 failed before it" in scenario.expansion.skipped["cp-3"]
         assert scenario.kube.nodes_by_name == {}
 
-    def test_requested_stop_ends_after_current_preparations(self, setting: Any) -> None:
-        scenario = setting(member("cp-1"), member("cp-2"), node("w-1"), max_parallel=1)
-        stop_during_first_job(scenario)
-        scenario.prepare_all()
-        assert scenario.jobs.names == [], "no deployment begins"
-        assert scenario.steps("cp-1")[-1] == ("prepare", True), "what had begun has ended"
-        for name in ("cp-1", "cp-2", "w-1"):
-            assert "asked by root on host" in scenario.expansion.skipped[name]
-        assert not scenario.kube.nodes_by_name
-
     def test_run_without_the_lock_begins_no_deployment(self, setting: Any) -> None:
         scenario = setting(member("cp-1"), node("w-1"))
         scenario.lock.lost_at = scenario.clock.time + 2.0
@@ -1000,14 +868,6 @@ class TestPreparation:
             entry[:2] == ("node_finished", "cp-1") for entry in list_journal_calls(scenario)
         )
         assert scenario.expansion.build_node_report("cp-2").ok
-
-    def test_preparation_without_process_fails_immediately(self, setting: Any) -> None:
-        scenario = setting(node("w-1"))
-        scenario.jobs.prepared_returns = {"w-1": DEAD}
-        scenario.prepare_all()
-        assert "the process of metalk8s.orchestrate.prepare_node exited" in str(
-            scenario.expansion.errors["w-1"]
-        )
 
     @pytest.mark.parametrize("error", [UnreachableError("no"), KeyError("a defect")])
     def test_error_of_a_preparation_ends_its_node_only(

@@ -151,3 +151,36 @@ def test_dead_ca_minion_is_not_taken_for_a_slow_master(site):
     site.when(lambda: site.deployments, lambda: site.stop("boot", MINION))
 
     assert (site.expand()["retcode"], len(site.deployments)) == (8, 1)
+
+
+def count_most_at_once(jobs, since):
+    later = [job for job in jobs if job.started >= since]
+    return max(sum(o.started <= job.started < o.ended for o in later) for job in later)
+
+
+@pytest.mark.parametrize("function", ["prepare", "expand"])
+def test_overloaded_master_gets_fewer_jobs_at_a_time(site, function):
+    names = [f"w-{number}" for number in range(1, 6)]
+    site.declare(*names)
+
+    def time_out_under_load():
+        running = [job for job in site.preparations if job.result is None]
+        if len(running) > 2:
+            for job in running:
+                site.behaviors[job.node].fails_in_preparation = NO_RETURN
+        for name in set(names) - {job.node for job in running}:
+            site.behaviors[name].fails_in_preparation = ""
+
+    site.on_tick = time_out_under_load
+
+    assert site.call(function)["retcode"] == 0
+    first_round = site.preparations[: len(names)]
+    assert count_most_at_once(site.preparations, max(job.ended for job in first_round)) <= 3
+
+
+def test_one_slow_host_does_not_slow_the_others(site):
+    site.declare(*(f"w-{number}" for number in range(2, 22)))
+    site.behaviors["w-1"].fails_in_preparation = NO_RETURN
+
+    assert site.prepare(max_parallel=4)["retcode"] == 8
+    assert count_most_at_once(site.preparations, site.preparations[-8].started) == 4

@@ -17,7 +17,7 @@ from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.deployments.cluster_wide import versions
 from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.planning import repair_rules
-from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
+from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan, Warn
 from metalk8s_expand.operations.expansion.planning.repair_rules import LastDeployment, NodeDiagnosis
 from metalk8s_expand.operations.preflight.cluster_checks import format_minion_hints
 from metalk8s_expand.operations.preflight.hosts import find_missing_files
@@ -160,31 +160,31 @@ def check_ca_minion(
     )
 
 
-def add_silent_minions(cluster: ClusterContext, snapshot: ClusterSnapshot, plan: Plan) -> Plan:
+def add_silent_minions(
+    cluster: ClusterContext, snapshot: ClusterSnapshot, plan: Plan, warn: Warn
+) -> Plan:
     """Record which minions outside the plan are down, if the run sends jobs to all of them."""
     if not any(map(_reaches_all_minions, plan.nodes)):
         return plan
     minions = cluster.minions()
     try:
         others = minions.accepted() - {each.name for each in plan.nodes} - {snapshot.removed}
-        return replace(plan, silent_minions=find_unreachable_minions(minions, sorted(others)))
+        silent = find_unreachable_minions(minions, sorted(others))
     except ExpandError as error:
-        warning = to_notice(f"cannot check whether all minions respond: {error.message}")
-        return replace(plan, warnings=(*plan.warnings, warning))
+        warn([to_notice(f"cannot check whether all minions respond: {error.message}")])
+        return plan
+    # No command is suggested: ``expand`` would add a prepared host, or cancel a removal.
+    down = [name for name in silent if silent[name] is not Silence.BLACKOUT]
+    warn(
+        label_with_node(BLACKOUT_CODE, name, silent[name]) for name in sorted(silent.keys() - down)
+    )
+    if down:
+        names = format_first_names(down)
+        warn([to_notice(f"these minions do not respond, which may cost time: {names}")])
+    return replace(plan, silent_minions=silent)
 
 
 def _reaches_all_minions(node_plan: NodePlan) -> bool:
     """A master enters every API proxy, and unadjusted states update every entry in the mine."""
     updates_mine = node_plan.traits.targets_all_minions and not node_plan.adjustments.mine_updates
     return node_plan.has_step(StepName.DEPLOY) and (node_plan.node.is_master or updates_mine)
-
-
-def describe_unresponsive_minions(plan: Plan) -> list[Notice]:
-    """No command is suggested: ``expand`` would add a prepared host, or cancel a removal."""
-    silent = plan.silent_minions
-    blacked_out = [name for name in silent if silent[name] is Silence.BLACKOUT]
-    warnings = [label_with_node(BLACKOUT_CODE, name, silent[name]) for name in blacked_out]
-    if down := [name for name in silent if silent[name] is not Silence.BLACKOUT]:
-        names = format_first_names(down)
-        warnings.append(to_notice(f"these minions do not respond, which may cost time: {names}"))
-    return warnings

@@ -14,7 +14,7 @@ from metalk8s_expand.deployments.cluster_wide import proxy_update
 from metalk8s_expand.deployments.interface.traits import CLEAN_UP_LEARNER, UNLIST_MASTER
 from metalk8s_expand.operations import learners
 from metalk8s_expand.operations.expansion.deferred import find_deferred_work
-from metalk8s_expand.operations.expansion.planning.plan import Plan
+from metalk8s_expand.operations.expansion.planning.plan import Plan, Warn
 from metalk8s_expand.platform.console.formatting import format_first_names
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.objects import get_labels, get_name
@@ -28,12 +28,13 @@ from metalk8s_expand.runs.steps import StepName
 
 
 def add_pending_work(
-    cluster: ClusterContext, snapshot: ClusterSnapshot, settings: Settings, plan: Plan
+    cluster: ClusterContext, snapshot: ClusterSnapshot, settings: Settings, plan: Plan, warn: Warn
 ) -> Plan:
     """Return the plan with what earlier runs left undone, and with the API proxies to update."""
     if record := read_journal(cluster.kube):
         plan = _add_recorded_work(snapshot, settings, record, plan)
-    return _add_proxies(cluster, snapshot, plan)
+        warn(_describe_unfinished(snapshot, record, plan))
+    return _add_proxies(cluster, snapshot, plan, warn)
 
 
 def _add_recorded_work(
@@ -46,14 +47,12 @@ def _add_recorded_work(
         work = {CLEAN_UP_LEARNER: names, **work}
     if reverted := {each.name for each in plan.nodes if each.reverts_master}:
         work[UNLIST_MASTER] = sorted(reverted.union(work.get(UNLIST_MASTER, ())))
-    owners = unfinished.select_open(record, snapshot.nodes, settings.nodes)
     return replace(
         plan,
         deferred_work=work,
         learners=blocking,
         pending_checks=record.pending_checks,
-        unfinished=owners,
-        warnings=(*plan.warnings, *_describe_unfinished(snapshot, record, plan, owners)),
+        unfinished=unfinished.select_open(record, snapshot.nodes, settings.nodes),
     )
 
 
@@ -75,12 +74,9 @@ def _find_blocking_learners(
 
 
 def _describe_unfinished(
-    snapshot: ClusterSnapshot,
-    record: JournalRecord,
-    plan: Plan,
-    owners: unfinished.UnfinishedByNode,
+    snapshot: ClusterSnapshot, record: JournalRecord, plan: Plan
 ) -> Iterator[Notice]:
-    kept = plan.kept - {snapshot.removed}
+    kept, owners = plan.kept - {snapshot.removed}, plan.unfinished
     for name, owner in owners.items():
         is_replacement = owner.successor == name and owner.node_obj is None
         if name in kept and not is_replacement:
@@ -98,9 +94,11 @@ def _describe_unfinished(
             yield label_with_node("roles-unfinished", name, hint)
 
 
-def _add_proxies(cluster: ClusterContext, snapshot: ClusterSnapshot, plan: Plan) -> Plan:
+def _add_proxies(
+    cluster: ClusterContext, snapshot: ClusterSnapshot, plan: Plan, warn: Warn
+) -> Plan:
     """Add the proxies to update, and those of them that cannot be reloaded. No other restarts."""
-    work, warnings = dict(plan.deferred_work), list(plan.warnings)
+    work = dict(plan.deferred_work)
     labeled = {name for name, obj in snapshot.nodes.items() if STALE_PROXY_LABEL in get_labels(obj)}
     deploying = plan.deploying
     adds_master = any(each.node.is_master and each.enters_service for each in plan.nodes)
@@ -116,7 +114,7 @@ def _add_proxies(cluster: ClusterContext, snapshot: ClusterSnapshot, plan: Plan)
             proxies |= outdated
     except UnreachableError as error:
         message = Hint("cannot read the API proxies: ", error.as_notice)
-        warnings.append(Notice("api-proxies-unknown", message))
+        warn([Notice("api-proxies-unknown", message)])
     versions = {each.name: each.node.version for each in plan.nodes if each.name in deploying}
     # The plan already warns if the proxies cannot be read.
     with suppress(UnreachableError):
@@ -124,10 +122,8 @@ def _add_proxies(cluster: ClusterContext, snapshot: ClusterSnapshot, plan: Plan)
             cluster, sorted(proxies), versions, snapshot.removed, plan.unreachable_minions
         ):
             work[RESTART_PROXIES] = list(restarts)
-            warnings += _describe_restarts(restarts)
-    return replace(
-        plan, deferred_work=work, api_proxies=tuple(sorted(proxies)), warnings=tuple(warnings)
-    )
+            warn(_describe_restarts(restarts))
+    return replace(plan, deferred_work=work, api_proxies=tuple(sorted(proxies)))
 
 
 def _find_outdated(

@@ -2,38 +2,34 @@
 
 A plan lists the steps that make each node match its declaration. A node that the run cannot add or
 repair is rejected: it has no steps, and its ``blocker`` says why.
-
-An unhealthy node that is already deployed needs a new deployment, more time, or an operator.
-A deployment restarts services, so it is only planned for the problems that it fixes: an earlier
-deployment that did not succeed, or a host that has lost deployed files. Any other problem may go
-away by itself. For example, the kubelet waits up to five minutes to restart a crash-looping Pod.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any, ClassVar, TypedDict, cast
+from functools import cached_property
+from typing import Any, ClassVar, NamedTuple
 
 from metalk8s_expand.cluster.health.pod_network import PodNetworkStatus
+from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.manifest import Change
 from metalk8s_expand.cluster.nodes.roles import MASTER, format_label_key
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.cluster.workloads.loss_rules import Consent, Loss, LossData
+from metalk8s_expand.cluster.workloads.loss_rules import Consent, Loss
 from metalk8s_expand.deployments.interface.traits import Adjustments, EtcdJoin, Traits
-from metalk8s_expand.operations.expansion.planning.repair_rules import RoleChange
-from metalk8s_expand.operations.preflight.findings import PreflightData, PreflightResult
+from metalk8s_expand.operations.expansion.planning.repair_rules import NodeDiagnosis, RoleChange
+from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.operations.registration.blockers import (
     REDEPLOY_REQUIRED_CODE,
     SchedulingChange,
 )
-from metalk8s_expand.platform.errors import ConflictError, ErrorData, ExpandError, SettingsError
-from metalk8s_expand.platform.kubernetes.objects import PodObject, get_uid
+from metalk8s_expand.platform.errors import ConflictError, ExpandError, SettingsError
+from metalk8s_expand.platform.kubernetes.objects import NodeObject, PodObject, get_uid
 from metalk8s_expand.platform.messages import (
     Command,
     Hint,
     Notice,
-    NoticeData,
     Text,
     build_command,
     serialize_commands,
@@ -52,16 +48,14 @@ from metalk8s_expand.runs.plans import (
     build_rejection,
     format_value,
 )
-from metalk8s_expand.runs.steps import PlannedStep, PlannedStepData, Step, StepName
+from metalk8s_expand.runs.steps import PlannedStep, StepName
 from metalk8s_expand.runs.unfinished import UnfinishedByNode
 
+NEVER_DEPLOYED = "it was never deployed"
 CONTROL_PLANE_WAVE = "control plane"
 WORKER_WAVE = "workers"
-# The title of the workers' wave if it has to wait for the first control-plane node.
+# The workers' wave, if it has to wait for the first control-plane node.
 DELAYED_WORKER_WAVE = "then workers"
-# These start once the waves before them have ended.
-WORKING_WAVE = "working workers"
-DRAINED_WAVE = "drained nodes"
 
 SSH_ANNOTATION_PATH_PREFIX = "metadata.annotations[metalk8s.scality.com/ssh-"
 SETTING_KEYS = ("address", "profile", "roles", "added_roles", "version", "skip")
@@ -69,209 +63,73 @@ SETTING_KEYS = ("address", "profile", "roles", "added_roles", "version", "skip")
 DISRUPTIVE_STEPS = (StepName.DEPLOY, StepName.DRAIN, StepName.REVERT_ROLES)
 
 
-# The JSON form of an expansion plan.
-#
-# ``plan`` and dry runs return these dictionaries, and the master caches them so that a later run
-# can report what has changed. The keys are part of the public interface.
-#
-# A wave is a group of nodes that are deployed with the same concurrency.
-
-
-class SshData(TypedDict):
-    """How the master connects to a host; see ``SshSpec``."""
-
-    host: str
-    port: int
-    user: str
-    key_path: str
-    sudo: bool
-    host_key: str | None
-
-
-class ChangeData(TypedDict):
-    """A field in which a Node object differs from what the pillar declares for that node."""
-
-    path: str
-    # The current value, or None if the field is absent.
-    found: str | None
-    # The declared value, or None if the field will be removed.
-    wanted: str | None
-
-
-class NodePlanData(TypedDict):
-    """The plan for one node; see ``NodePlan``."""
-
-    node: str
-    # That of its Node, if it is deployed.
-    uid: str | None
-    address: str
-    profile: str | None
-    roles: list[str]
-    # Those of the roles that a deployed node lacks.
-    added_roles: list[str]
-    version: str
-    # Whether its host is prepared already; has to be prepared again; has a Node; and has ever run
-    # a kubelet.
-    prepared: bool
-    prepared_before: bool
-    registered: bool
-    deployed: bool
-    ssh: SshData
-    # The preflight checks to skip.
-    skip: list[str]
-    steps: list[PlannedStepData]
-    problems: list[str]
-    # What to do if the problems persist, or an empty string.
-    remedy: str
-    changes: list[ChangeData]
-    # Why the node is rejected, if it is.
-    refused: str | None
-    # The commands in the messages above.
-    commands: list[str]
-    adjustments: dict[str, object]
-
-
-class _RequiredWaveData(TypedDict):
-    title: str
-    # The maximum number of these nodes that are deployed concurrently.
-    at_once: int
-    nodes: list[str]
-
-
-class WaveData(_RequiredWaveData, total=False):
-    """A group of nodes whose deployments start in order, with at most ``at_once`` running."""
-
-    # The requested ``max_parallel``. Present only if the Salt master cannot run that many
-    # deployments at once, so that ``at_once`` is lower.
-    wanted: int
-
-
-class PlanContent(TypedDict):
-    """The JSON form of a plan, without the digest that is computed from it."""
-
-    waves: list[WaveData]
-    control_plane: list[NodePlanData]
-    workers: list[NodePlanData]
-    # The selected nodes that need nothing.
-    unchanged: list[str]
-    # The node that joins alone before the others, if any.
-    canary: str | None
-    # Follow-up work that earlier runs left unfinished, such as a restart of CoreDNS: node names by
-    # kind of work.
-    pending_work: dict[str, list[str]]
-    # The nodes whose API proxy the run updates, if it is outdated after the nodes' steps.
-    api_proxies: list[str]
-    # The final checks that earlier runs have not passed.
-    pending_checks: list[str]
-    accepted_losses: list[LossData]
-
-
-class PlanData(PlanContent):
-    """The JSON form of a plan, with the hash that ``expand plan=DIGEST`` uses to identify it."""
-
-    digest: str
-
-
-class PreviewData(PlanData, total=False):
-    """The result of ``plan``, or of ``expand`` with ``dry_run=True``."""
-
-    # These keys record the request, so that ``expand plan=DIGEST`` can repeat it.
-    asked: Sequence[str] | None
-    max_parallel: int | None
-    declaration: dict[str, object]
-    redeploy: bool
-    accept_loss: str | None
-    drain_timeout_s: float
-    warnings: list[str]
-    warning_details: list[NoticeData]
-    # The result of the host checks, if they were run.
-    preflight: PreflightData
-    # The first error that would stop ``expand`` from starting.
-    refusal: ErrorData | None
-    # The exit code of that error, or 0.
-    retcode: int
-    dry_run: bool
-
-
-class SharedChangeData(ChangeData):
-    """A change to one field of a Node object, with the names of all nodes that get this change."""
-
-    nodes: list[str]
-
-
 @dataclass(frozen=True)
 class NodePlan:
-    """What an expansion will do for one node."""
+    """What planning has found about one node, and the steps that follow from it."""
 
     node: NodeSpec
-    # The steps to run, in order. A rejected node has none.
-    steps: tuple[PlannedStep, ...] = ()
+    # None if the node is not registered.
+    node_obj: NodeObject | None = None
+    diagnosis: NodeDiagnosis = field(default_factory=NodeDiagnosis)
     # The fields in which the Node differs from its declaration.
     changes: tuple[Change, ...] = ()
-    # What those changes do to an existing Node, and the Pods that they would stop.
+    # What those changes do to an existing Node.
     update: SchedulingChange | None = None
-    displaced: Sequence[PodObject] = ()
+    # The Pods that they would stop, or None if it needs no drain.
+    displaced: Sequence[PodObject] | None = None
     # What their eviction would lose, whether or not the operator accepts that.
     losses: Sequence[Loss] = ()
-    # Why the run cannot add or repair the node, if that is the case. The node is then rejected.
-    blocker: Notice | None = None
-    # The preflight checks to skip on this node.
     skipped_checks: tuple[str, ...] = ()
-    # The health problems of a deployed node. Their wording may vary between two plans.
-    problems: tuple[Notice, ...] = ()
-    # Whether the Node exists, and whether a kubelet has ever reported its status.
-    is_registered: bool = False
-    is_deployed: bool = False
-    # Whether an earlier run has prepared the host for this declaration, or only for another one.
+    # Whether an earlier run has prepared the host for this declaration.
     is_prepared: bool = False
-    was_prepared: bool = False
-    # Whether this run prepares the host without waiting for the node's turn to join.
-    prepares_ahead: bool = False
-    # What the operator should do if the problems persist.
-    hint: Text | None = None
+    # What the host lacks otherwise. None if only its deployment can prepare it.
+    preparation_gap: str | None = None
+    # These two have their defaults unless the run deploys the node.
+    traits: Traits = field(default_factory=Traits)
+    adjustments: Adjustments = field(default_factory=Adjustments)
+    steps: tuple[PlannedStep, ...] = ()
+    blocker: Notice | None = None
     # Whether the blocker is a mistake in the declaration, as opposed to the state of the cluster.
     is_misdeclared: bool = False
-    # Whether the node is deployed only because the operator passed ``redeploy=True``.
-    is_requested_redeploy: bool = False
-    # How the node's deployment behaves. It has the defaults if the run does not deploy the node.
-    traits: Traits = field(default_factory=Traits)
-    # Which states of the deployment are skipped or postponed, and how the node joins etcd.
-    adjustments: Adjustments = field(default_factory=Adjustments)
-    role_change: RoleChange = field(default_factory=RoleChange)
 
     @property
     def name(self) -> str:
         return self.node.name
 
+    @property
+    def is_deployed(self) -> bool:
+        return health.is_deployed(self.node_obj or {})
+
+    @property
+    def role_change(self) -> RoleChange:
+        return self.diagnosis.role_change
+
     def has_step(self, name: StepName) -> bool:
-        return any(planned.name == name for planned in self.steps)
-
-    @property
-    def join_steps(self) -> list[Step]:
-        """The steps that wait for the node's turn."""
-        steps = [planned.step for planned in self.steps if planned.step.run]
-        if self.prepares_ahead:
-            return [step for step in steps if step.name != StepName.PREPARE]
-        return steps
-
-    @property
-    def is_needed(self) -> bool:
-        """Whether to list the node in the plan: it has steps to run, or a reason to be rejected."""
-        return bool(self.steps) or self.blocker is not None
+        return any(planned.step.name == name for planned in self.steps)
 
     @property
     def only_waits(self) -> bool:
-        """Whether the run leaves the node alone and only waits for it to become healthy."""
-        return {step.name for step in self.steps} == {StepName.VERIFY}
+        """Whether the run leaves the node alone, and only waits for it to become healthy."""
+        return [planned.step.name for planned in self.steps] == [StepName.VERIFY]
 
     @property
     def changes_node(self) -> bool:
         return bool(self.steps) and not self.only_waits
 
     @property
+    def prepares_ahead(self) -> bool:
+        return self.has_step(StepName.PREPARE) and not self.is_prepared
+
+    @property
     def enters_service(self) -> bool:
         """Whether the run verifies a deployment of the node: its own, or that of an earlier run."""
         return self.has_step(StepName.DEPLOY) or self.has_step(StepName.UNCORDON)
+
+    @property
+    def is_requested_redeploy(self) -> bool:
+        """Whether ``redeploy=True`` is the only reason to deploy the node."""
+        diagnosis = self.diagnosis
+        return diagnosis.redeploy and not (diagnosis.deploy_reason or self.role_change.new_roles)
 
     @property
     def is_joining(self) -> bool:
@@ -280,19 +138,12 @@ class NodePlan:
         return self.has_step(StepName.DEPLOY) and not is_in_service
 
     @property
-    def no_ops(self) -> tuple[str, ...]:
-        """The IDs of the deployment's states that succeed without doing anything."""
-        uncordon = self.traits.uncordon_state.format(node=self.name)
-        return self.adjustments.no_ops + ((uncordon,) if uncordon else ())
-
-    @property
     def disturbs_working_node(self) -> bool:
         is_redeployed = self.has_step(StepName.DEPLOY) and not self.is_joining
         return is_redeployed or self.has_step(StepName.DRAIN)
 
     @property
     def deploys_etcd(self) -> bool:
-        """Whether the run deploys this node, and the node has the etcd role."""
         return self.node.is_etcd and self.has_step(StepName.DEPLOY)
 
     @property
@@ -305,13 +156,13 @@ class NodePlan:
         if self.role_change.new_roles:
             return self.role_change.new_roles
         # The Node already has the labels if its first deployment failed.
-        if self.has_step(StepName.DEPLOY) and not self.is_requested_redeploy:
+        if self.is_joining:
             return self.node.roles
-        changed_paths = {change.path for change in self.changes}
+        paths = {change.path for change in self.changes}
         return [
             role
             for role in self.node.roles
-            if f"metadata.labels[{format_label_key(role)}]" in changed_paths
+            if f"metadata.labels[{format_label_key(role)}]" in paths
         ]
 
     def reject(self, blocker: Text | Notice | None, is_misdeclared: bool = False) -> NodePlan:
@@ -320,314 +171,291 @@ class NodePlan:
             return self
         return replace(
             self,
-            steps=(),
-            prepares_ahead=False,
+            diagnosis=NodeDiagnosis(role_change=self.role_change),
             traits=Traits(),
+            steps=(),
             blocker=to_notice(blocker),
             is_misdeclared=is_misdeclared,
         )
 
-    def as_dict(self) -> NodePlanData:
+    def as_dict(self) -> dict[str, Any]:
+        node, problems, hint = self.node, self.diagnosis.problems, self.diagnosis.hint
         reasons = [step.reason for step in self.steps]
         return {
-            "node": self.node.name,
-            "uid": get_uid(self.update.before) if self.update and self.is_deployed else None,
-            "address": self.node.address,
-            "profile": self.node.profile,
-            "roles": list(self.node.roles),
+            "node": node.name,
+            "uid": get_uid(self.node_obj or {}) if self.is_deployed else None,
+            "address": node.address,
+            "profile": node.profile,
+            "roles": list(node.roles),
             "added_roles": list(self.role_change.added),
-            "version": self.node.version,
+            "version": node.version,
             "prepared": self.is_prepared,
-            "prepared_before": self.was_prepared,
-            "registered": self.is_registered,
+            "prepared_before": self.prepares_ahead and self.preparation_gap != NEVER_DEPLOYED,
+            "registered": self.node_obj is not None,
             "deployed": self.is_deployed,
-            "ssh": cast(SshData, asdict(self.node.ssh)),
+            "ssh": asdict(node.ssh),
             "skip": list(self.skipped_checks),
-            "steps": [{"name": step.name, "reason": str(step.reason)} for step in self.steps],
-            "problems": serialize_texts(self.problems),
-            "remedy": str(self.hint or ""),
-            "changes": [_serialize_change(change) for change in self.changes],
+            "steps": [step.as_dict() for step in self.steps],
+            "problems": serialize_texts(problems),
+            "remedy": str(hint or ""),
+            "changes": list(map(_serialize_change, self.changes)),
             "refused": None if self.blocker is None else str(self.blocker),
-            "commands": serialize_commands(*reasons, *self.problems, self.hint, self.blocker),
+            "commands": serialize_commands(*reasons, *problems, hint, self.blocker),
             "adjustments": self.adjustments.as_dict(),
         }
 
 
+class Wave(NamedTuple):
+    """A group of nodes whose steps start in order, with at most ``at_once`` in progress."""
+
+    title: str
+    at_once: int
+    nodes: list[str]
+    # The requested ``max_parallel``, if the Salt master cannot run that many deployments.
+    wanted: int | None = None
+
+
 @dataclass(frozen=True)
 class Plan(BasePlan):
-    """What an expansion will do for all selected nodes, and in which order.
-
-    Control-plane nodes join one at a time. Workers are deployed concurrently with them, unless
-    ``workers_wait`` is true. The ``serial_workers`` follow both. The nodes in ``draining`` come
-    last, so that their Pods can move to those that the run has added or labeled.
-    """
+    """What an expansion will do for all selected nodes, and in which order."""
 
     # The nodes that have steps or are rejected, control-plane nodes first.
     nodes: tuple[NodePlan, ...] = ()
-    # The names of the selected nodes that need nothing.
+    # The selected nodes that need nothing.
     unchanged: tuple[str, ...] = ()
+    consent: Consent = field(default_factory=Consent)
+    drain_timeout_s: float = DRAIN_TIMEOUT_S
+    # With ``redeploy=True``, the ``Redeployment.request`` of each selected node.
+    redeployments: Mapping[str, str] = field(default_factory=dict)
+
     # How many workers are deployed, or hosts prepared, at a time.
     max_parallel: int = 1
-    # The ``max_parallel`` that the operator requested. It is only set if the Salt master cannot run
-    # that many deployments at once, so that the value above was lowered.
+    # What the operator has asked for, if the Salt master's capacity has lowered that.
     requested_parallel: int | None = None
     # Whether ``max_parallel`` also applies to nodes that are in service. The pillar's value is
     # meant for new ones, so only the command's argument does.
     overlaps_working_nodes: bool = False
-    # Explains why ``max_parallel`` was lowered, and how to avoid that.
-    capacity_warning: Notice | None = None
-    # Unchanged nodes whose last deployment failed after the node was already working: job IDs by
-    # node name.
-    late_failures: Mapping[str, str] = field(default_factory=dict)
-    # The nodes whose last deployment succeeded after its run had exited.
-    unrecorded_successes: tuple[str, ...] = ()
-    # The roles that an unfinished command has already added, by node name.
-    verified_roles: Mapping[str, Sequence[str]] = field(default_factory=dict)
     # The state of the Pod network, if it is monitored and nodes are about to enter service.
     pod_network: PodNetworkStatus | None = None
+    allows_canary: bool = True
+
     # The minions whose entries in the Salt mine the deployments read.
     mine_sources: frozenset[str] = frozenset()
     # Why minions outside the plan have missed its pings. The run does not wait for them again.
     silent_minions: Mapping[str, str] = field(default_factory=dict)
-    # The ``canary`` setting: whether one node may be deployed first to test the Pod network.
-    allows_canary: bool = True
-    # Follow-up work that earlier runs left unfinished, such as a restart of CoreDNS: node names by
-    # kind of work.
-    deferred_work: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    # The peer URLs of the learners to clean up even if the journal lacks them, by node name.
-    learners: Mapping[str, str] = field(default_factory=dict)
     # The nodes whose API proxy the run updates, if it is outdated after the nodes' steps.
     api_proxies: tuple[str, ...] = ()
-    # The final checks that earlier runs have not passed. They change nothing.
+
+    # The rest is what earlier runs have left. Work such as a restart of CoreDNS, by kind:
+    deferred_work: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    # The final checks that they have not passed.
     pending_checks: tuple[str, ...] = ()
+    # The peer URLs of the learners to clean up even if the journal lacks them.
+    learners: Mapping[str, str] = field(default_factory=dict)
+    # The nodes whose last deployment succeeded after its run had exited.
+    unrecorded_successes: tuple[str, ...] = ()
+    # The roles that an unfinished command has already added.
+    verified_roles: Mapping[str, Sequence[str]] = field(default_factory=dict)
     # The operation that owns each node, whether or not it is selected.
     unfinished: UnfinishedByNode = field(default_factory=dict)
-    # With ``redeploy=True``, the ``Redeployment.request`` of each selected node.
-    redeployments: Mapping[str, str] = field(default_factory=dict)
-    consent: Consent = field(default_factory=Consent)
-    drain_timeout_s: float = DRAIN_TIMEOUT_S
-    # Risks that the run cannot avoid. They are also printed when it starts.
-    warnings: tuple[Notice, ...] = ()
-    # The command that prints this plan.
-    preview_command: Command = field(default=build_command("plan"), compare=False)
     kind: ClassVar[str] = "plan"
 
     @property
     def names(self) -> tuple[str, ...]:
-        return (*(plan.name for plan in self.nodes), *self.unchanged)
+        return (*(each.name for each in self.nodes), *self.unchanged)
 
     @property
     def terms(self) -> int:
         return self.requested_parallel or self.max_parallel
 
     @property
-    def requested_redeploys(self) -> list[str]:
-        return [plan.name for plan in self.nodes if plan.is_requested_redeploy]
+    def control_plane(self) -> list[NodePlan]:
+        return [each for each in self.nodes if each.node.is_control_plane]
 
     @property
-    def control_plane(self) -> tuple[NodePlan, ...]:
-        return tuple(plan for plan in self.nodes if plan.node.is_control_plane)
+    def workers(self) -> list[NodePlan]:
+        return [each for each in self.nodes if not each.node.is_control_plane]
 
     @property
-    def workers(self) -> tuple[NodePlan, ...]:
-        return tuple(plan for plan in self.nodes if not plan.node.is_control_plane)
+    def rejected(self) -> list[NodePlan]:
+        return [each for each in self.nodes if each.blocker is not None]
 
     @property
-    def serial_workers(self) -> list[str]:
-        """The names of the workers that are in service, and so take turns."""
-        working = [plan for plan in self.nodes if plan.disturbs_working_node]
-        if self.overlaps_working_nodes or len(working) == 1:
-            return []
-        return [plan.name for plan in working if not plan.node.is_control_plane]
+    def waiting(self) -> list[NodePlan]:
+        return [each for each in self.nodes if each.only_waits]
 
     @property
-    def rejected(self) -> tuple[NodePlan, ...]:
-        """The nodes that the run cannot add or repair. Each one's ``blocker`` gives the reason."""
-        return tuple(plan for plan in self.nodes if plan.blocker is not None)
-
-    @property
-    def waiting(self) -> tuple[NodePlan, ...]:
-        """The unhealthy nodes that the run does not change, but waits for."""
-        return tuple(plan for plan in self.nodes if plan.only_waits)
+    def kept(self) -> set[str]:
+        """The selected nodes that the run keeps in the cluster, whether or not it changes them."""
+        return {each.name for each in self.nodes if not each.blocker}.union(self.unchanged)
 
     @property
     def hosts_to_check(self) -> list[NodeSpec]:
-        """The nodes whose hosts the run will change, and therefore checks first."""
-        return [plan.node for plan in self.nodes if plan.has_step(StepName.CHECK_SSH)]
+        return [each.node for each in self.nodes if each.has_step(StepName.CHECK_SSH)]
+
+    def select(self, step: StepName) -> set[str]:
+        """Return the names of the nodes that have this step."""
+        return {each.name for each in self.nodes if each.has_step(step)}
 
     @property
-    def reconnecting(self) -> set[str]:
-        return {each.name for each in self.nodes if each.has_step(StepName.RECONNECT)}
+    def deploying(self) -> set[str]:
+        return self.select(StepName.DEPLOY)
+
+    @property
+    def adds_etcd_member(self) -> bool:
+        return any(each.deploys_etcd for each in self.nodes)
 
     @property
     def unreachable_minions(self) -> set[str]:
         """The minions that did not respond during planning, and need not be asked again."""
-        return self.reconnecting.union(self.silent_minions)
-
-    @property
-    def deploying(self) -> set[str]:
-        """The names of the nodes that the run deploys."""
-        return {plan.name for plan in self.nodes if plan.has_step(StepName.DEPLOY)}
-
-    @property
-    def draining(self) -> set[str]:
-        return {plan.name for plan in self.nodes if plan.has_step(StepName.DRAIN)}
+        return self.select(StepName.RECONNECT).union(self.silent_minions)
 
     @property
     def accepted_losses(self) -> list[Loss]:
-        return self.consent.select_accepted(loss for plan in self.nodes for loss in plan.losses)
+        return self.consent.select_accepted(loss for each in self.nodes for loss in each.losses)
 
     @property
     def refused_losses(self) -> list[Loss]:
-        return self.consent.select_refused(loss for plan in self.nodes for loss in plan.losses)
+        return self.consent.select_refused(loss for each in self.nodes for loss in each.losses)
 
     @property
     def is_empty(self) -> bool:
         """Whether the plan has no node to change or reject, and no work left by earlier runs."""
-        has_node_work = any(plan.is_needed and not plan.only_waits for plan in self.nodes)
-        return not has_node_work and not self.deferred_work
+        return not self.deferred_work and all(each.only_waits for each in self.nodes)
 
-    @property
-    def waves(self) -> list[WaveData]:
-        """The nodes to change in groups ("waves"): control-plane nodes, then workers.
+    def without(self, names: Collection[str]) -> Plan:
+        return replace(self, nodes=tuple(each for each in self.nodes if each.name not in names))
 
-        Each group says how many of its nodes are deployed at a time. This is shown to the operator.
-        """
-        drained: WaveData = {
-            "title": DRAINED_WAVE,
-            "at_once": self.terms if self.overlaps_working_nodes else 1,
-            "nodes": _list_changed_nodes(self.only(self.draining).nodes),
-        }
-        waves = [*self.without(self.draining)._list_undrained_waves(), drained]
-        return [wave for wave in waves if wave["nodes"]]
+    def only(self, names: Collection[str]) -> Plan:
+        return self.without({each.name for each in self.nodes}.difference(names))
 
-    def _list_undrained_waves(self) -> list[WaveData]:
-        control_plane: WaveData = {
-            "title": CONTROL_PLANE_WAVE,
-            "at_once": 1,
-            "nodes": _list_changed_nodes(self.control_plane),
-        }
-        workers: WaveData = {
-            "title": DELAYED_WORKER_WAVE if self.workers_wait else WORKER_WAVE,
-            "at_once": self.max_parallel,
-            "nodes": _list_changed_nodes(self.without(set(self.serial_workers)).workers),
-        }
-        working: WaveData = {"title": WORKING_WAVE, "at_once": 1, "nodes": self.serial_workers}
-        if self.requested_parallel is not None:
-            workers["wanted"] = self.requested_parallel
-        return [control_plane, workers, working]
+    @cached_property
+    def serial_workers(self) -> frozenset[str]:
+        """The workers that are in service, and so take turns after all other nodes."""
+        working = [each for each in self.nodes if each.disturbs_working_node]
+        if self.overlaps_working_nodes or len(working) == 1:
+            return frozenset()
+        return frozenset(each.name for each in working if not each.node.is_control_plane)
 
-    @property
+    @cached_property
     def workers_wait(self) -> bool:
         """Whether no worker may start until the first control-plane node is deployed.
 
-        Unless the node's etcd member is first added as a learner, the deployment adds it as a voter
-        before it is running. If that is the second voter, etcd has no quorum until it starts, so
-        the API servers fail, and so would any concurrent deployment. Adding a third voter does not
-        endanger the quorum. Workers also wait if ``max_parallel`` is 1.
+        Unless its etcd member is first added as a learner, the deployment adds it as a voter before
+        it is running. If that is the second voter, etcd has no quorum until it starts, which would
+        fail any concurrent deployment. With ``max_parallel=1``, the operator expects one node at a
+        time anyway.
         """
-        for plan in self.control_plane:
-            if not plan.has_step(StepName.DEPLOY) or plan.traits.manages_etcd_member:
-                continue
-            joins_as_learner = plan.adjustments.etcd_join == EtcdJoin.LEARNER
-            allows_workers = joins_as_learner and self.waves_may_overlap
-            if not allows_workers:
-                return True
-        return False
-
-    @property
-    def waves_may_overlap(self) -> bool:
-        """Whether workers may be deployed together with a control-plane node.
-
-        With ``max_parallel=1`` they may not, because the operator expects one node at a time.
-        """
-        return self.max_parallel > 1
-
-    @property
-    def concurrency(self) -> int:
-        """The maximum number of nodes that the run works on at the same time."""
-        control_plane_count = len(_list_changed_nodes(self.control_plane))
-        worker_count = len(_list_changed_nodes(self.workers)) - len(self.serial_workers)
-        prepared_count = sum(plan.prepares_ahead for plan in self.control_plane)
-
-        if self.workers_wait and not (prepared_count and self.waves_may_overlap):
-            # The first control-plane node joins alone. A later one may overlap with the workers.
-            concurrency = min(self.max_parallel, worker_count)
-            if self.waves_may_overlap and control_plane_count > 1:
-                concurrency += 1
-            return max(1, concurrency)
-
-        concurrency = min(self.max_parallel, worker_count + prepared_count)
-        if control_plane_count:
-            concurrency += 1
-        return min(concurrency, control_plane_count + worker_count)
+        return any(
+            each.adjustments.etcd_join != EtcdJoin.LEARNER or self.max_parallel == 1
+            for each in self.control_plane
+            if each.has_step(StepName.DEPLOY) and not each.traits.manages_etcd_member
+        )
 
     @property
     def new_nodes(self) -> list[str]:
-        """The names of the nodes to deploy that are not Ready yet, in the order for a canary.
-
-        These nodes are about to join the Pod network. They include nodes whose earlier deployment
-        failed before they became Ready. The list is empty if nothing monitors the Pod network.
-        """
-        if self.pod_network is None:
+        """The nodes that are about to join a monitored Pod network, in the order for a canary."""
+        network = self.pod_network
+        if network is None:
             return []
         # A prepared host goes first, because all others wait for the canary. Control-plane nodes
         # must keep their order, so they all go last if the first one is not prepared.
-        control_plane = self.control_plane
-        is_first_unprepared = bool(control_plane) and control_plane[0].prepares_ahead
+        is_first_unprepared = any(each.prepares_ahead for each in self.control_plane[:1])
 
-        def is_delayed(plan: NodePlan) -> bool:
-            return plan.prepares_ahead or (plan.node.is_control_plane and is_first_unprepared)
+        def is_delayed(each: NodePlan) -> bool:
+            return each.prepares_ahead or (each.node.is_control_plane and is_first_unprepared)
 
         return [
-            plan.name
-            for plan in sorted(self.nodes, key=is_delayed)
-            if plan.has_step(StepName.DEPLOY) and not self.pod_network.includes(plan.name)
+            each.name
+            for each in sorted(self.nodes, key=is_delayed)
+            if each.has_step(StepName.DEPLOY) and not network.includes(each.name)
         ]
 
     @property
     def canary(self) -> str | None:
-        """The new node to deploy first and alone to test the Pod network, or None.
-
-        One is needed if the new nodes could outnumber the nodes whose Pod network works. If the new
-        nodes then could not reach the existing Pods, the monitor would treat the existing nodes as
-        the isolated ones, and evict their workloads.
-        """
-        new_nodes = self.new_nodes
-        if self.pod_network is None or not self.allows_canary or not new_nodes:
-            return None
-        if not self.pod_network.is_outnumbered_by(len(new_nodes)):
-            return None
-        return new_nodes[0]
+        """The node that joins alone, if the new nodes could outnumber the working ones."""
+        new, network = self.new_nodes, self.pod_network
+        is_needed = new and network and network.is_outnumbered_by(len(new))
+        return new[0] if is_needed and self.allows_canary else None
 
     @property
-    def retcode(self) -> int:
-        """The exit code of a run that starts, and in which no step fails."""
-        return ConflictError.retcode if self.rejected else 0
+    def waves(self) -> list[Wave]:
+        """The order of the nodes, as the operator approves it.
+
+        Drained nodes come last, so that their Pods can move to those that the run has added.
+        """
+        draining = self.select(StepName.DRAIN)
+        rest = self.without(draining)
+        serial = rest.serial_workers
+        workers = [each.name for each in rest.workers if each.changes_node]
+        waves = [
+            Wave(CONTROL_PLANE_WAVE, 1, [e.name for e in rest.control_plane if e.changes_node]),
+            Wave(
+                DELAYED_WORKER_WAVE if rest.workers_wait else WORKER_WAVE,
+                self.max_parallel,
+                [name for name in workers if name not in serial],
+                self.requested_parallel,
+            ),
+            Wave("working workers", 1, [name for name in workers if name in serial]),
+            Wave(
+                "drained nodes",
+                self.terms if self.overlaps_working_nodes else 1,
+                [each.name for each in self.nodes if each.name in draining],
+            ),
+        ]
+        return [wave for wave in waves if wave.nodes]
 
     @property
     def rejection(self) -> ExpandError | None:
-        """The error to raise if all nodes that need something are rejected, or else None.
+        """The error to raise if all nodes that need something are rejected.
 
-        If only some nodes are rejected, the run goes ahead with the others.
+        If only some are, the run goes ahead with the others.
         """
         rejected = self.rejected
         if not rejected or len(rejected) < len(self.nodes):
             return None
-        is_only_misdeclared = all(plan.is_misdeclared for plan in rejected)
-        names = [plan.name for plan in rejected]
-        blockers = [plan.blocker for plan in rejected if plan.blocker]
-        error_class = SettingsError if is_only_misdeclared else ConflictError
+        names = [each.name for each in rejected]
+        blockers = [each.blocker for each in rejected if each.blocker]
         hint = None
         if all(blocker.code == REDEPLOY_REQUIRED_CODE for blocker in blockers):
             command = rejected[0].node.command(redeploy=True)
             if len(names) > 1:
                 command = build_command("expand", ",".join(names), redeploy=True)
             hint = Hint("add the roles: ", command)
+        is_misdeclared = all(each.is_misdeclared for each in rejected)
+        error_class = SettingsError if is_misdeclared else ConflictError
         return build_rejection(error_class, ", ".join(names), blockers, hint)
 
     def build_preview_command(self, name: str) -> Command:
         return build_command("plan", name)
+
+    def serialize(self) -> SavedPlan:
+        return {
+            "waves": [
+                {key: value for key, value in wave._asdict().items() if value}
+                for wave in self.waves
+            ],
+            "control_plane": [each.as_dict() for each in self.control_plane],
+            "workers": [each.as_dict() for each in self.workers],
+            "unchanged": list(self.unchanged),
+            "canary": self.canary,
+            "pending_work": {kind: list(names) for kind, names in self.deferred_work.items()},
+            "api_proxies": list(self.api_proxies),
+            "pending_checks": list(self.pending_checks),
+            "accepted_losses": [loss.as_dict() for loss in self.accepted_losses],
+        }
+
+    def serialize_begun(self) -> SavedPlan:
+        redeployed = [each.name for each in self.nodes if each.is_requested_redeploy]
+        return {**self.serialize(), "redeployed": redeployed}
+
+    def summarize_changes(self) -> list[dict[str, Any]]:
+        """Return each change once with all its nodes, because large fleets share most changes."""
+        nodes: dict[Change, list[str]] = {}
+        for each in self.nodes:
+            for change in each.changes:
+                nodes.setdefault(change, []).append(each.name)
+        return [{**_serialize_change(change), "nodes": names} for change, names in nodes.items()]
 
     @staticmethod
     def list_decisions(plan: SavedPlan) -> Iterator[Decision]:
@@ -657,62 +485,11 @@ class Plan(BasePlan):
                     name, kind, may_lapse=True, may_arise=kind == UPDATE_PROXIES, arises_from=cause
                 )
 
-    def serialize_begun(self) -> SavedPlan:
-        return {**self.serialize(), "redeployed": self.requested_redeploys}
 
-    def summarize_changes(self) -> list[SharedChangeData]:
-        """Return each change once with all its nodes, because large fleets share most changes."""
-        nodes_by_change: dict[Change, list[str]] = {}
-        for plan in self.nodes:
-            for change in plan.changes:
-                nodes_by_change.setdefault(change, []).append(plan.name)
-        return [
-            {**_serialize_change(change), "nodes": names}
-            for change, names in nodes_by_change.items()
-        ]
-
-    def limit_concurrency(self, limit: int) -> Plan:
-        """Return the plan with ``max_parallel`` lowered until at most ``limit`` nodes run at once.
-
-        ``max_parallel`` never goes below 1. If it is lowered, its original value is kept in
-        ``requested_parallel``.
-        """
-        if self.concurrency <= limit:
-            return self
-        slowest = replace(self, max_parallel=1, requested_parallel=self.max_parallel)
-        # The limit itself may be too high, because a control-plane node joins in addition.
-        for max_parallel in range(min(self.max_parallel, limit), 1, -1):
-            candidate = replace(slowest, max_parallel=max_parallel)
-            if candidate.concurrency <= limit:
-                return candidate
-        return slowest
-
-    @property
-    def kept(self) -> set[str]:
-        """The selected nodes that the run keeps in the cluster, whether or not it changes them."""
-        return {plan.name for plan in self.nodes if not plan.blocker}.union(self.unchanged)
-
-    def without(self, names: Collection[str]) -> Plan:
-        """Return a copy without the plans of these nodes."""
-        remaining = tuple(plan for plan in self.nodes if plan.name not in names)
-        return replace(self, nodes=remaining)
-
-    def only(self, names: Collection[str]) -> Plan:
-        """Return a copy with only the plans of these nodes."""
-        return self.without({plan.name for plan in self.nodes}.difference(names))
-
-    def serialize(self) -> PlanContent:
-        return {
-            "waves": self.waves,
-            "control_plane": [plan.as_dict() for plan in self.control_plane],
-            "workers": [plan.as_dict() for plan in self.workers],
-            "unchanged": list(self.unchanged),
-            "canary": self.canary,
-            "pending_work": {kind: list(names) for kind, names in self.deferred_work.items()},
-            "api_proxies": list(self.api_proxies),
-            "pending_checks": list(self.pending_checks),
-            "accepted_losses": [loss.as_dict() for loss in self.accepted_losses],
-        }
+# A function that returns the part of a plan to run.
+SelectPlan = Callable[[Plan], Plan]
+# Receives the risks that planning comes across.
+Warn = Callable[[Iterable[Notice]], None]
 
 
 @dataclass(frozen=True)
@@ -721,40 +498,31 @@ class ExpansionPreview:
 
     plan: Plan
     # The plan and its request, as they are stored for an approval.
-    saved: PreviewData
+    saved: SavedPlan
     # The first error that would stop the run from starting.
     error: ExpandError | None
     warnings: Sequence[Notice]
     hosts: PreflightResult
     has_checked_hosts: bool
 
-    def as_dict(self) -> PreviewData:
-        data = self.saved.copy()
-        data["warnings"] = serialize_texts(self.warnings)
-        data["warning_details"] = serialize_details(self.warnings)
-        if self.has_checked_hosts:
-            data["preflight"] = self.hosts.as_dict()
-        data["refusal"] = self.error.as_dict() if self.error else None
-        data["retcode"] = self.error.retcode if self.error else self.plan.retcode
-        return data
-
-
-# A function that returns the part of a plan to run.
-SelectPlan = Callable[[Plan], Plan]
-
-
-def adds_etcd_member(plan: Plan) -> bool:
-    """Return whether the plan deploys a node that has the etcd role."""
-    return any(node_plan.deploys_etcd for node_plan in plan.nodes)
+    def as_dict(self) -> dict[str, Any]:
+        retcode = ConflictError.retcode if self.plan.rejected else 0
+        return {
+            **self.saved,
+            "warnings": serialize_texts(self.warnings),
+            "warning_details": serialize_details(self.warnings),
+            **({"preflight": self.hosts.as_dict()} if self.has_checked_hosts else {}),
+            "refusal": self.error.as_dict() if self.error else None,
+            "retcode": self.error.retcode if self.error else retcode,
+        }
 
 
 def _list_node_decisions(node: Mapping[str, Any]) -> Iterator[Decision]:
     name = node["node"]
-    # The deployment would do the work of ``prepare``, too.
-    steps = {step["name"] for step in node["steps"]} - {StepName.PREPARE}
+    steps = {step["name"] for step in node["steps"]}
     if node["refused"]:
         yield Decision(name, "its refusal", may_arise=True)
-    elif {step["name"] for step in node["steps"]} <= {StepName.VERIFY}:
+    elif steps <= {StepName.VERIFY}:
         # The run only waits for it, so it counts as unchanged.
         return
     else:
@@ -763,7 +531,8 @@ def _list_node_decisions(node: Mapping[str, Any]) -> Iterator[Decision]:
             yield Decision(name, "its way to join etcd", str(etcd_join))
     if node["uid"]:
         yield Decision(name, "its Node", node["uid"], is_optional=True)
-    for step in steps:
+    # The deployment would do the work of ``prepare`` too, and ``health`` follows from the roles.
+    for step in steps - {StepName.PREPARE, StepName.HEALTH}:
         yield Decision(name, f"the step {step}", may_arise=step not in DISRUPTIVE_STEPS)
     # The key "ssh" already has the values of these annotations, regardless of their spelling.
     changes = [
@@ -778,9 +547,5 @@ def _list_node_decisions(node: Mapping[str, Any]) -> Iterator[Decision]:
         yield Decision(name, key, format_value(value), may_arise=True, is_optional=True)
 
 
-def _list_changed_nodes(plans: Iterable[NodePlan]) -> list[str]:
-    return [plan.name for plan in plans if plan.changes_node]
-
-
-def _serialize_change(change: Change) -> ChangeData:
+def _serialize_change(change: Change) -> dict[str, str | None]:
     return {"path": change.path, "found": change.found, "wanted": change.wanted}

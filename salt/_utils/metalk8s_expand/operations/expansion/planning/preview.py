@@ -1,40 +1,29 @@
-"""Plan an expansion, and check whether it may start."""
+"""Plan an expansion, and check whether it may start. A run and its preview share all checks."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import replace
 from functools import partial
-from typing import NamedTuple, cast
+from typing import Any, NamedTuple
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.snapshots import predict_failure
 from metalk8s_expand.cluster.hosts import unverified_hosts
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot, read_snapshot
-from metalk8s_expand.operations.expansion.planning import planner, refusals
-from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
-    add_silent_minions,
-    check_ca_minion,
-    describe_unresponsive_minions,
-)
+from metalk8s_expand.operations.expansion.planning import node_diagnosis, refusals
 from metalk8s_expand.operations.expansion.planning.pending_work import add_pending_work
-from metalk8s_expand.operations.expansion.planning.plan import (
-    ExpansionPreview,
-    Plan,
-    PreviewData,
-    SelectPlan,
-    adds_etcd_member,
-)
-from metalk8s_expand.operations.expansion.planning.warnings import find_warnings
+from metalk8s_expand.operations.expansion.planning.plan import ExpansionPreview, Plan, SelectPlan
+from metalk8s_expand.operations.expansion.planning.planner import Planner
+from metalk8s_expand.operations.expansion.planning.warnings import find_warnings, predict_risks
 from metalk8s_expand.operations.expansion.request import (
     ExpandOptions,
     ExpandRequest,
     build_expand_command,
 )
 from metalk8s_expand.operations.preflight import cluster_checks
-from metalk8s_expand.operations.preflight import hosts as preflight_hosts
 from metalk8s_expand.operations.preflight.findings import PreflightResult
+from metalk8s_expand.operations.preflight.hosts import run_host_preflight
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.messages import Notice
@@ -51,6 +40,8 @@ class CheckedPlan(NamedTuple):
     names: tuple[str, ...] | None
     skipped: dict[str, Notice]
     warnings: list[Notice]
+    # The warnings that a run prints before it starts.
+    risks: list[Notice]
 
 
 def plan_and_check(
@@ -65,35 +56,32 @@ def plan_and_check(
     busy: Collection[str] = (),
     select_plan: SelectPlan | None = None,
 ) -> CheckedPlan:
-    """Plan an expansion, and make every check that does not need its hosts.
-
-    ``select_plan``, if given, reduces the computed plan to the part that is to be run.
-    """
+    """Plan an expansion, and make every check that does not need its hosts."""
     names, skipped = select_nodes(cluster, snapshot, settings, request, refuse)
     nodes = settings.select_nodes(names)
     refuse(cluster_checks.check_cluster(cluster, snapshot, settings, nodes, earlier_jobs))
 
-    undeclared = names if names and request.overrides else ()
-    plan = planner.compute_plan(
-        cluster, snapshot, settings, names, clock, request.options, undeclared
-    )
-    plan = replace(plan, preview_command=request.build_preview_command("plan"))
-    plan = add_silent_minions(cluster, snapshot, plan)
-    plan = add_pending_work(cluster, snapshot, settings, plan)
-    refuse(approvals.find_change(cluster.opts, settings, plan, options.plan, plan.preview_command))
-    if select_plan:
-        plan = select_plan(plan)
+    planner = Planner(cluster, snapshot, settings, clock)
+    plan = planner.compute(names, request.options, names if names and request.overrides else ())
+    plan = node_diagnosis.add_silent_minions(cluster, snapshot, plan, planner.risks.extend)
+    plan = add_pending_work(cluster, snapshot, settings, plan, planner.risks.extend)
+    preview_command = request.build_preview_command("plan")
+    refuse(approvals.find_change(cluster.opts, settings, plan, options.plan, preview_command))
+    omitted = set(plan.names)
+    plan = select_plan(plan) if select_plan else plan
+    omitted -= set(plan.names)
 
     idle = plan.without(busy)
     refuse(
         idle.rejection
-        or refusals.find_error(cluster, snapshot.members or (), idle.nodes)
-        or check_ca_minion(cluster, settings, idle)
+        or refusals.check_voters(cluster, snapshot.members or (), idle.nodes)
+        or node_diagnosis.check_ca_minion(cluster, settings, idle)
     )
     refuse(refusals.check_consent(plan, options, partial(build_expand_command, request, options)))
-    warnings = [*skipped.values(), *find_warnings(cluster, snapshot, settings, plan)]
-    warnings += describe_unresponsive_minions(plan)
-    return CheckedPlan(plan, names, skipped, warnings)
+    risks = [each for each in planner.risks if each.node not in omitted]
+    risks += predict_risks(cluster, snapshot, plan, clock)
+    warnings = [*skipped.values(), *find_warnings(cluster, snapshot, settings, plan), *risks]
+    return CheckedPlan(plan, names, skipped, warnings, risks)
 
 
 def preview_expansion(
@@ -110,45 +98,40 @@ def preview_expansion(
 ) -> ExpansionPreview:
     """Plan an expansion without taking the lock. With ``preflight``, also check its hosts.
 
-    With ``save``, the plan is saved in the master's cache under its digest. If
-    ``expand plan=DIGEST`` later computes a different plan, it uses the saved one to report what has
-    changed. A caller that already holds the lock passes its ``run``. Without a ``snapshot``, the
-    cluster is planned as it is now.
+    With ``save``, ``plan=DIGEST`` can approve it. A caller that holds the lock passes its ``run``.
+    Without a ``snapshot``, the cluster is planned as it is now.
     """
     errors: list[ExpandError | None] = []
     with cluster.cache_reads():
         snapshot = snapshot or read_snapshot(cluster)
         earlier_jobs = run.earlier_jobs if run else ()
-        plan, _, skipped, warnings = plan_and_check(
+        plan, _, skipped, warnings, _ = plan_and_check(
             cluster, snapshot, settings, request, options, clock, errors.append, earlier_jobs
         )
-        if save:
-            # A report must not have this advice, because its run may have undone the removal.
-            works = describe_unfinished(cluster, plan.unfinished, clock.now())
-            warnings += [each for each in works if each.node not in skipped]
-        if not preflight:
-            warnings += unverified_hosts.predict_rejections(
-                cluster.opts, settings, plan.hosts_to_check, is_declared=not request.overrides
-            )
         saved = serialize_plan(plan, settings, request)
         if save:
             saved = approvals.offer(cluster.opts, plan.kind, saved)
-        if adds_etcd_member(plan):
+            # A report must not have this advice, because its run may have undone the removal.
+            works = describe_unfinished(cluster, plan.unfinished, clock.now())
+            warnings += [each for each in works if each.node not in skipped]
+        if plan.adds_etcd_member:
             errors.append(predict_failure(settings.etcd_snapshot, snapshot.members or ()))
         hosts = PreflightResult()
         if preflight:
-            hosts = preflight_hosts.run_host_preflight(
+            hosts = run_host_preflight(
                 cluster, plan.hosts_to_check, settings, clock, progress, snapshot
             )
-            if not options.skip_failed:
-                errors.append(hosts.error())
-
+            errors.append(None if options.skip_failed else hosts.error())
+        else:
+            warnings += unverified_hosts.predict_rejections(
+                cluster.opts, settings, plan.hosts_to_check, is_declared=not request.overrides
+            )
     error = next(filter(None, errors), None)
     return ExpansionPreview(plan, saved, error, warnings, hosts, has_checked_hosts=preflight)
 
 
-def serialize_plan(plan: Plan, settings: Settings, request: ExpandRequest) -> PreviewData:
-    return cast(PreviewData, {**plan.as_dict(), **request.to_saved(settings, plan.names)})
+def serialize_plan(plan: Plan, settings: Settings, request: ExpandRequest) -> dict[str, Any]:
+    return {**plan.as_dict(), **request.to_saved(settings, plan.names)}
 
 
 def select_nodes(

@@ -38,14 +38,12 @@ def add_losses(
     kube: Kube, plan: Plan, node_objects: Mapping[str, NodeObject], clock: Clock
 ) -> Plan:
     """Predict the losses of all nodes together, because their Pods compete for the same room."""
-    drained = plan.only(plan.draining).nodes
+    drained = {e.name: e.displaced for e in plan.nodes if e.displaced is not None and e.steps}
     if not drained:
         return plan
     departures = [
-        Departure(
-            node_objects[each.name], each.displaced, daemons=select_daemon_set_pods(each.displaced)
-        )
-        for each in drained
+        Departure(node_objects[name], pods, daemons=select_daemon_set_pods(pods))
+        for name, pods in drained.items()
     ]
     changed = {each.name: _predict_node(each) for each in plan.nodes if each.changes_node}
     targets = [each for each in {**node_objects, **changed}.values() if each]
@@ -88,17 +86,11 @@ def check_consent(
     )
 
 
-# Reject a deployment that may restart an etcd voter which the quorum needs.
-#
-# A deployment may list the current members in the flags of each etcd Pod. Deploying a node again
-# then restarts its member if the membership has changed since the last deployment.
-
-
-def find_error(
+def check_voters(
     cluster: ClusterContext, members: Sequence[Member], node_plans: Sequence[NodePlan]
 ) -> QuorumError | None:
     """Return an error if deploying any of these nodes could make etcd lose its quorum."""
-    problems = find_problems(cluster, members, node_plans)
+    problems = find_voter_problems(cluster, members, node_plans)
     if not problems:
         return None
     first = next(each.node for each in node_plans if each.name == problems[0].node)
@@ -127,13 +119,13 @@ def _choose_hint(members: Sequence[Member], node: NodeSpec) -> Text | None:
     return None
 
 
-def find_problems(
+def find_voter_problems(
     cluster: ClusterContext, members: Sequence[Member], node_plans: Iterable[NodePlan]
 ) -> list[Notice]:
     """Return a message for each way in which deploying these nodes could cost etcd its quorum.
 
-    Deploying an etcd node again may restart its member. Each node is considered separately, because
-    they are deployed one at a time.
+    A deployment may list the current members in the flags of each etcd Pod, and then restarts the
+    node's member if they have changed. Nodes are deployed one at a time, so each counts alone.
     """
     etcd_plans = [node_plan for node_plan in node_plans if node_plan.deploys_etcd]
     members = discount(members, read_down(cluster.kube)) if etcd_plans else ()

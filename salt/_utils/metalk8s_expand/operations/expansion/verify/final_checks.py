@@ -18,7 +18,6 @@ from metalk8s_expand.cluster.snapshot import ClusterSnapshot, read_snapshot
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.expansion.planning.repair_rules import advise_on_missing_member
-from metalk8s_expand.operations.expansion.scheduling import skip_if_stopped
 from metalk8s_expand.operations.expansion.verify import pod_verification
 from metalk8s_expand.operations.expansion.verify.node_verification import VERIFY_TIMEOUT_S
 from metalk8s_expand.platform import errors
@@ -60,7 +59,7 @@ def wait_for_recovery(
     Nodes that do not recover are recorded as failed. The Pods' remaining problems are returned.
     """
     run = expansion.run
-    waiting = [each for each in plan.waiting if not skip_if_stopped(expansion, each.name)]
+    waiting = [each for each in plan.waiting if not expansion.skip_if_stopped(each.name)]
     checks_pods = bool(plan.deploying or _list_pending_pods(run))
     if run.stop_requested() or not (waiting or checks_pods):
         return []
@@ -70,7 +69,7 @@ def wait_for_recovery(
     offline = find_stale(expansion.heartbeats.baseline, names, VERIFY_TIMEOUT_S, started_at)
     # A poll that fails leaves these as they were last seen.
     unknown = to_notice("its state is unknown: the API requests did not all succeed")
-    verdicts = {each.name: _Verdict([unknown], each.hint, True) for each in waiting}
+    verdicts = {each.name: _Verdict([unknown], each.diagnosis.hint, True) for each in waiting}
     pod_problems = [to_notice("cannot check the control-plane Pods: the API requests failed")]
 
     def find_problems() -> list[Notice]:
@@ -86,7 +85,7 @@ def wait_for_recovery(
     elapsed = run.clock.monotonic() - start_time
     for name, (problems, hint, _) in verdicts.items():
         expansion.record(name, StepResult(StepName.VERIFY, started_at, elapsed, not problems))
-        if problems and not skip_if_stopped(expansion, name):
+        if problems and not expansion.skip_if_stopped(name):
             message = f"the node is deployed, but still not healthy after {elapsed:.0f} s"
             expansion.errors[name] = _build_unhealthy(message, problems, hint)
     return pod_problems if checks_pods else []
@@ -115,7 +114,7 @@ def _judge_recovery(
         repair = advise_on_missing_member(node, snapshot.members) if node_obj else None
         return _Verdict(found[name], repair or hint, may_recover=not repair)
 
-    return {each.name: judge(each.node, each.hint) for each in waiting}
+    return {each.name: judge(each.node, each.diagnosis.hint) for each in waiting}
 
 
 def _check_pods(expansion: Expansion, ignored: Collection[str]) -> list[Notice]:

@@ -103,7 +103,7 @@ class _Verification:
         return not (collect_problems(self._judge) or bgp.explain_wait())
 
     def _wait_until_healthy(self) -> Task[float]:
-        name, planned = self.name, self.expansion.plans[self.name].hint
+        name, planned = self.name, self.expansion.plans[self.name].diagnosis.hint
         wait = Wait(
             "the node to be healthy and match its declaration",
             VERIFY_TIMEOUT_S,
