@@ -2,6 +2,11 @@
 
 Salt's states can be applied again, so a retry simply starts the whole orchestration anew.
 ``Orchestration.run`` is the only loop that does so, and lists the reasons.
+
+A reboot is one of them. Every 15 seconds, ``host_watch`` asks the minion for its uptime. If the
+host has started since the job has, the job is killed and repeated, up to three times. A host that
+responds to neither Salt nor SSH for about a minute counts as down instead, and is not retried.
+A failed node is left cordoned, or loses its new Node if no kubelet can have used it.
 """
 
 from __future__ import annotations
@@ -76,8 +81,9 @@ class Job:
     started_at: float
     # By the monotonic clock.
     deadline: float
-    # It stays None if the job was killed because its host has rebooted.
     result: object = None
+    # If so, the job was killed, and has no result.
+    has_host_rebooted: bool = False
 
 
 class Orchestration:
@@ -132,7 +138,7 @@ class Orchestration:
                 run.ensure_alone()
                 job = self._start(options)
                 yield from self._wait_for_result(job)
-            if job.result is not None and not orchestration_result.find_problems(job.result):
+            if not (job.has_host_rebooted or orchestration_result.find_problems(job.result)):
                 expansion.master_load.record_success()
                 self._record_states(job)
                 return
@@ -178,6 +184,7 @@ class Orchestration:
                 self._ensure_running(job)
                 if hosts.has_rebooted_since(name, began):
                     orphaned_jobs.kill_orchestration(run, name, job.id)
+                    job.has_host_rebooted = True
                     break
                 states = orchestrations.pop_started_states(job.id)
                 activity.update(states, hosts.is_minion_unresponsive(name))
@@ -218,7 +225,7 @@ class Orchestration:
             )
 
     def _recover_from_reboot(self, job: Job) -> Task[bool]:
-        if job.result is not None:
+        if not job.has_host_rebooted:
             return False
         # The orchestration may have sent the minion another job since the reboot. If the minion is
         # down again, the next one repairs it or reports that.
@@ -244,7 +251,7 @@ class Orchestration:
 
     def _recover_from_slow_master(self, job: Job) -> Task[bool]:
         """Only the first failure counts, because states without requisites fail in other ways."""
-        if job.result is None:
+        if job.has_host_rebooted:
             return False
         expansion, name = self._expansion, self._node.name
         failure = orchestration_result.find_first_failure(job.result)
@@ -267,7 +274,7 @@ class Orchestration:
 
     def _recover_from_other_job(self, job: Job) -> Task[bool]:
         """Wait for a job such as a scheduled highstate. Raise LockedError if it does not end."""
-        failure = job.result is not None and orchestration_result.find_first_failure(job.result)
+        failure = not job.has_host_rebooted and orchestration_result.find_first_failure(job.result)
         if not (failure and failure.minion and (found := OTHER_JOB_PATTERN.search(failure.text))):
             return False
         run, minion, other = self._run, failure.minion, found["job"]
@@ -309,7 +316,7 @@ class Orchestration:
 
     def _find_failed_registration(self, job: Job) -> StateOutcome | None:
         """Return the failed state that waited for the node's learner, unless others failed too."""
-        if job.result is None or self._node.name not in self._expansion.learners:
+        if job.has_host_rebooted or self._node.name not in self._expansion.learners:
             return None
         registration = self._expansion.plans[self._node.name].adjustments.registration
         failed = [s for s in orchestration_result.parse_states(job.result) if s.ran and not s.ok]
@@ -327,7 +334,7 @@ class Orchestration:
 
     def _build_error(self, job: Job) -> ExpandError:
         run, node = self._run, self._node
-        if job.result is None:
+        if job.has_host_rebooted:
             return DeployError(
                 f"its host keeps rebooting during {self._sls}",
                 code="host-rebooted",
@@ -366,7 +373,7 @@ class Orchestration:
 
     def _record_states(self, job: Job) -> None:
         """Add the job's states to the report, with notes on how they affected other nodes."""
-        if job.result is None:
+        if job.has_host_rebooted:
             return
         expansion = self._expansion
         list_prepared = cache(lambda: prepared_hosts.list_names(self._run.cluster))

@@ -170,7 +170,7 @@ class HostWatch:
         names = {name for name in self._steps if not self.is_down(name)}
         try:
             with run.keep_alive():
-                errors = self._connect(names - self._ping(names))
+                errors = self._connect(names - self._read_uptimes(names))
         except UnreachableError as error:
             log.debug("cannot check the hosts: %s", error.message)
             errors = {}
@@ -180,8 +180,8 @@ class HostWatch:
                 self._failures[name] = [*earlier, errors[name]]
         self._next_check = run.clock.monotonic() + CHECK_INTERVAL_S
 
-    def _ping(self, names: Collection[str]) -> set[str]:
-        """Return the minions that respond, and tell the operator when that changes."""
+    def _read_uptimes(self, names: Collection[str]) -> set[str]:
+        """Record when each host has started, and return the minions that respond."""
         run = self._run
         accepted = sorted(filter(run.cluster.keys().is_accepted, names))
         if not accepted:

@@ -322,7 +322,10 @@ def _list_join_steps(each: NodePlan) -> list[Step]:
 
 
 def _run_steps(expansion: Expansion, each: NodePlan, steps: list[Step]) -> Task[bool]:
-    """Return whether they have succeeded. No error escapes, as other nodes have jobs running."""
+    """Call each step's ``run`` in order, and return whether all have succeeded.
+
+    No error escapes, because other nodes have jobs running.
+    """
     yield from expansion.run_steps(each.name, steps, expansion, each.node)
     if has_failed := each.name in expansion.errors:
         yield from _clean_up(expansion, each.name, clean_up_failed(expansion, each.node))

@@ -62,6 +62,7 @@ def reason_to_check_host(plan: NodePlan) -> str | None:
 
 
 def reason_to_prepare(plan: NodePlan) -> str | None:
+    """A new, declared host is prepared ahead, unless it already is, or has a Node or a minion."""
     return plan.preparation_gap
 
 
@@ -226,7 +227,7 @@ def reason_to_deploy(plan: NodePlan) -> Text | None:
 
 
 def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
-    """Run ``metalk8s.orchestrate.deploy_node``. ``deploy`` repeats it if the host reboots."""
+    """Run ``metalk8s.orchestrate.deploy_node``. ``Orchestration.run`` starts and repeats it."""
     run, name, journal = expansion.run, node.name, expansion.run.journal
     plan = expansion.plans[name]
     traits, adjustments = plan.traits, plan.adjustments

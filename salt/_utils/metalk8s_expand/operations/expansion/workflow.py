@@ -130,15 +130,18 @@ def execute_expansion(planned: PlannedExpansion) -> OperationResult:
     run.workloads.accept(changing.accepted_losses)
     already_unready = find_unready_pods(run, changing)
 
-    # A node that is to be drained stays in service until its turn, which comes last.
     draining, deploying = changing.select(StepName.DRAIN), changing.deploying
+    only_updated = changing.without(deploying | draining)
+    deployed = changing.only(deploying - draining)
+    drained = changing.only(draining)
+    # A node that is to be drained stays in service until its turn.
     expansion.unverified = changing.select(StepName.UNCORDON) - draining
     # A deployment may need the minions that these nodes' steps reconnect.
-    schedule(expansion, changing.without(deploying | draining))
+    schedule(expansion, only_updated)
     _refresh_mine(expansion, changing)
     try:
-        schedule(expansion, changing.only(deploying - draining))
-        schedule(expansion, changing.only(draining))
+        schedule(expansion, deployed)
+        schedule(expansion, drained)
     finally:
         expansion.pod_test.delete_waiting_pair()
 
