@@ -75,6 +75,19 @@ def test_every_fact_about_a_node_is_stored() -> None:
     assert journal_record.parse(journal_record.Serializer().serialize(record)) == record
 
 
+def test_interrupted_write_loses_no_fact() -> None:
+    record, serializer = start_journal().record, journal_record.Serializer()
+    record.nodes["w-2"] = journal_record.NodeRecord(learner="https://192.0.2.1:2380")
+
+    with (
+        mock.patch.object(journal_record, "_dump", side_effect=KeyboardInterrupt),
+        pytest.raises(KeyboardInterrupt),
+    ):
+        serializer.serialize(record)
+
+    assert journal_record.parse(serializer.serialize(record)) == record
+
+
 @given(st.text() | st.dictionaries(st.text(), st.integers()).map(str))
 def test_arbitrary_text_is_rejected(text: str) -> None:
     assert journal_record.parse(text) is None

@@ -336,18 +336,12 @@ class Serializer:
 
     def __init__(self) -> None:
         self._encoded: dict[str, NodeRecord] = {}
-        self._sections = {key: _Section(key) for key in (*_STORED_FLAGS, *_STORED_FACTS)}
+        self._sections: dict[str, _Section] = {}
+        self._is_intact = False
 
     def serialize(self, record: JournalRecord) -> str:
         """No step starts unless the journal is stored, so a large one loses what reports have."""
-        nodes, encoded = record.nodes, self._encoded
-        # This visits every node, so it avoids a loop in Python.
-        for name in list(compress(nodes, map(is_not, nodes.values(), map(encoded.get, nodes)))):
-            encoded[name] = nodes[name]
-            self._encode(name, nodes[name])
-        for name in encoded.keys() - nodes.keys() if len(encoded) > len(nodes) else ():
-            del encoded[name]
-            self._encode(name, NO_FACTS)
+        self._update(record.nodes)
         # The fields' names are the stored keys: add new ones, but never rename or remove any.
         fields = dict(vars(record))
         fields["doing"], fields["told"] = fields.pop("command"), fields.pop("line_count")
@@ -364,6 +358,22 @@ class Serializer:
             # Later runs need all that is left, and most of it is the same for every node.
             text = _dump({COMPRESSED_KEY: base64.b64encode(zlib.compress(text.encode())).decode()})
         return text
+
+    def _update(self, nodes: Mapping[str, NodeRecord]) -> None:
+        # A signal may have interrupted the last update, and the run then writes its journal again.
+        if not self._is_intact:
+            self._encoded = {}
+            self._sections = {key: _Section(key) for key in (*_STORED_FLAGS, *_STORED_FACTS)}
+        self._is_intact = False
+        encoded = self._encoded
+        # This visits every node, so it avoids a loop in Python.
+        for name in list(compress(nodes, map(is_not, nodes.values(), map(encoded.get, nodes)))):
+            encoded[name] = nodes[name]
+            self._encode(name, nodes[name])
+        for name in encoded.keys() - nodes.keys() if len(encoded) > len(nodes) else ():
+            del encoded[name]
+            self._encode(name, NO_FACTS)
+        self._is_intact = True
 
     def _encode(self, name: str, node: NodeRecord) -> None:
         quoted = _dump(name)
