@@ -49,9 +49,13 @@ class MasterLoad:
     def has_room(self, count: int) -> bool:
         return count + 1 <= self.limit
 
+    @property
+    def is_full(self) -> bool:
+        return not self.has_room(len(self._running))
+
     def take_turn(self, name: str) -> Task[AbstractContextManager[None]]:
         """Wait until the node may start a job, and return the context to run it in."""
-        while not self.has_room(len(self._running)):
+        while self.is_full:
             yield NEXT_TURN
         return self._count(name)
 

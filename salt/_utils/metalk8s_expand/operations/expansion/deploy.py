@@ -32,7 +32,7 @@ from metalk8s_expand.operations.expansion.operation import (
     ensure_not_terminating,
 )
 from metalk8s_expand.operations.learners import PROGRESS_LABEL
-from metalk8s_expand.platform.clock import Task, Wait, poll_problems
+from metalk8s_expand.platform.clock import Pending, Task, Wait, retry
 from metalk8s_expand.platform.errors import (
     DeadlineError,
     DeployError,
@@ -53,7 +53,7 @@ from metalk8s_expand.platform.salt.orchestration_result import StateOutcome
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs import orphaned_jobs, slow_master
 from metalk8s_expand.runs.output.events import StepState
-from metalk8s_expand.runs.output.progress import WaitNotice
+from metalk8s_expand.runs.output.progress import WaitNotice, describe_problems
 from metalk8s_expand.runs.reports.report import StepResult
 
 log = logging.getLogger(__name__)
@@ -128,11 +128,13 @@ class Orchestration:
             return None
 
         while True:
+            is_late = bool(retries) or expansion.master_load.is_full
             with (yield from expansion.master_load.take_turn(node.name)):
-                if retries:
+                if is_late:
                     yield from expansion.hosts.ensure_only_host(node, step, must_respond=False)
                     run.ensure_step_can_start(step)
                 yield from wait_until_safe()
+                run.lock.check()
                 ensure_not_terminating(expansion, node, step)
                 options = build_options()
                 run.ensure_alone()
@@ -274,35 +276,24 @@ class Orchestration:
 
     def _recover_from_other_job(self, job: Job) -> Task[bool]:
         """Wait for a job such as a scheduled highstate. Raise LockedError if it does not end."""
-        failure = not job.has_host_rebooted and orchestration_result.find_first_failure(job.result)
-        if not (failure and failure.minion and (found := OTHER_JOB_PATTERN.search(failure.text))):
+        if (found := _find_other_job(job)) is None:
             return False
-        run, minion, other = self._run, failure.minion, found["job"]
+        run, (minion, other) = self._run, found
         watch = orphaned_jobs.JobWatch(run)
+        notice = WaitNotice(run.progress, run.clock, self._node.name, self._step)
 
-        def find_problems() -> list[Notice]:
+        def check() -> bool | Pending:
             run.ensure_step_can_start(self._step)
             running = watch.query([minion]).get(minion, {}).get(other)
             if not running and not watch.list_possibly_busy():
-                return []
-            return [to_notice(running or f"the minion {minion} does not respond")]
+                return True
+            problems = [to_notice(running or f"the minion {minion} does not respond")]
+            notice.update(describe_problems(problems))
+            return Pending(problems, _build_busy_error(minion, other, problems))
 
-        wait = Wait(
-            f"another state job on {minion} to end; nothing is broken there",
-            self._expansion.settings.deploy_timeout,
-            orphaned_jobs.MINION_POLL_INTERVAL_S,
-            node=self._node.name,
-            hint=Hint(
-                "run the same command again once it has finished, or kill it: ",
-                Command(f"salt {minion} saltutil.kill_job {other}"),
-            ),
-            log=MINION_LOG,
-            error=LockedError,
-            code="minion-busy",
-        )
-        notice = WaitNotice(run.progress, run.clock, self._node.name, self._step)
-        yield from poll_problems(wait, notice.watch(find_problems), run.clock)
-        return True
+        timeout = self._expansion.settings.deploy_timeout
+        wait = Wait(f"job {other} on {minion}", timeout, orphaned_jobs.MINION_POLL_INTERVAL_S)
+        return (yield from retry(wait, check, run.clock))
 
     def _wait_for_idle_minions(self, minions: Iterable[str]) -> Task[bool]:
         """Return whether they all confirm in time that they run no state job."""
@@ -345,6 +336,8 @@ class Orchestration:
                     Command("journalctl --boot=-1"),
                 ),
             )
+        if other := _find_other_job(job):
+            return _build_busy_error(*other)
         rules = self._traits.failure_rules
         problems, hint = failure_hints.explain_failure(job.result, node.name, job.id, rules)
         # The failed deployment may have taken the API down. Its own error is more useful then.
@@ -402,3 +395,24 @@ class Orchestration:
         if state.name == self._traits.proxy_state.format(node=name):
             with expansion.require("labeling the Nodes whose API proxy is outdated"):
                 mark_stale(self._run.cluster.kube, state.failed_minions)
+
+
+def _find_other_job(job: Job) -> tuple[str, str] | None:
+    """Return the minion that has rejected the states, and the ID of the job that it was running."""
+    failure = not job.has_host_rebooted and orchestration_result.find_first_failure(job.result)
+    if failure and failure.minion and (found := OTHER_JOB_PATTERN.search(failure.text)):
+        return failure.minion, found["job"]
+    return None
+
+
+def _build_busy_error(minion: str, job: str, problems: Sequence[Notice] = ()) -> LockedError:
+    return LockedError(
+        f"other state jobs keep {minion} busy; nothing was changed there, and nothing is broken",
+        code="minion-busy",
+        problems=problems,
+        hint=Hint(
+            "run the same command again once they have finished; to kill the last one: ",
+            Command(f"salt {minion} saltutil.kill_job {job}"),
+        ),
+        log=MINION_LOG,
+    )

@@ -662,10 +662,11 @@ class TestRunningJob:
         assert "(state.highstate) on w-1, started on the node" in str(scenario.progress.details)
         assert scenario.expansion.build_node_report("w-2").steps[-1].started < 1050
 
-    def test_highstate_that_never_ends_is_named_and_breaks_nothing(self, setting: Any) -> None:
+    @pytest.mark.parametrize("jobs", [[HIGHSTATE], []], ids=["endless", "frequent"])
+    def test_highstate_is_named_and_breaks_nothing(self, setting: Any, jobs: Any) -> None:
         scenario = setting(node("w-1"), deploy_timeout=60.0)
         scenario.jobs.returns = {"w-1": refused_by("w-1")}
-        scenario.cluster.salt.answers = {"w-1": [HIGHSTATE]}
+        scenario.cluster.salt.answers = {"w-1": jobs}
         scenario.execute()
         error = scenario.expansion.build_node_report("w-1").error
         assert (error["type"], error["retry"]) == ("LockedError", True)

@@ -7,6 +7,7 @@ from salt.exceptions import SaltClientError
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.platform.salt import minions
 from metalk8s_expand.platform.salt.no_op_states import OVERRIDES_KEY
+from metalk8s_expand.runs import slow_master
 from metalk8s_expand.runs.journal.reader import read_journal
 from tests.results import error_of
 from tests.simulation.cluster import SPARE_ADDRESS, Cluster
@@ -184,3 +185,17 @@ def test_one_slow_host_does_not_slow_the_others(site):
 
     assert site.prepare(max_parallel=4)["retcode"] == 8
     assert count_most_at_once(site.preparations, site.preparations[-8].started) == 4
+
+
+@pytest.mark.parametrize(("event", "retcode"), [("request_stop", 10), ("lose_lock", 9)])
+def test_job_that_has_waited_for_the_master_starts_only_if_the_run_goes_on(site, event, retcode):
+    site.add("w-1", "w-2", "w-3")
+    site.declare("cp-1", "w-4")
+    site.prepare()
+    site.when(
+        lambda: site.deployments and site.clock.time > site.deployments[0].started + 3,
+        getattr(site, event),
+    )
+
+    with mock.patch.object(slow_master, "math", mock.Mock(inf=1)):
+        assert (site.expand()["retcode"], len(site.deployments)) == (retcode, 1)
