@@ -1,6 +1,7 @@
 """The requests and the report of a command grow no faster than its nodes."""
 
 import json
+import sys
 
 import mock
 import pytest
@@ -11,6 +12,8 @@ from tests.simulation import situations
 from tests.simulation.cluster import METALK8S, PREFIX
 
 pytestmark = pytest.mark.heavy
+
+COUNTED_PACKAGES = ("metalk8s_expand.operations.removal", "metalk8s_expand.cluster.workloads")
 
 
 def create_cluster(directory, count):
@@ -107,3 +110,69 @@ def test_the_nodes_are_listed_equally_often_however_many_are_selected(tmp_path, 
         return cluster.kube.lists
 
     assert count_lists(30) == count_lists(10)
+
+
+def count_lines(cluster, command):
+    """Return how many lines of the removal and of the workloads' rules a command executes."""
+    count = 0
+
+    def trace_line(_frame, _event, _argument):
+        nonlocal count
+        count += 1
+        return trace_line
+
+    def trace_call(frame, _event, _argument):
+        return (
+            trace_line if frame.f_globals.get("__name__", "").startswith(COUNTED_PACKAGES) else None
+        )
+
+    previous = sys.gettrace()
+    sys.settrace(trace_call)
+    try:
+        assert cluster.run(command)["retcode"] == 0
+    finally:
+        sys.settrace(previous)
+    return count
+
+
+def add_workloads(cluster, case, count):
+    """Return the losses to accept."""
+    sets, stateful = cluster.replica_sets, {"kind": "StatefulSet", "plural": "statefulsets"}
+    names = [f"app-{index}" for index in range(count)]
+    if case == "members of a StatefulSet":
+        sets.start("app", *["w-1"] * count, **stateful)
+    elif case == "Pods under one budget":
+        sets.start("app", *["w-1"] * count)
+        sets.protect("app", count)
+    elif case == "budgets":
+        for name in names:
+            sets.start(name, "w-1", "cp-1", **stateful)
+            sets.protect(name, 2)
+    else:
+        for name in names:
+            cluster.kube.put_pod(pod(name, owner=""), "w-1")
+    return ",".join(f"ns/{name}" for name in names)
+
+
+@pytest.mark.parametrize(
+    "case", ["members of a StatefulSet", "Pods under one budget", "budgets", "losses"]
+)
+def test_the_work_of_a_preview_grows_with_its_workloads(tmp_path, case):
+    def measure(count):
+        cluster, _ = create_cluster(tmp_path / str(count), 0)
+        losses = add_workloads(cluster, case, count)
+        return count_lines(cluster, f"remove_node w-1 dry_run=True accept_loss={losses}")
+
+    first, second, third = map(measure, (10, 30, 50))
+
+    assert third - second <= 1.02 * (second - first)
+
+
+def test_the_work_of_a_preview_grows_with_its_nodes(tmp_path):
+    def measure(count):
+        cluster, names = create_cluster(tmp_path / str(count), count)
+        return count_lines(cluster, f"remove_node {','.join(names)} dry_run=True")
+
+    first, second, third = map(measure, (5, 20, 35))
+
+    assert third - second <= 1.02 * (second - first)

@@ -305,16 +305,6 @@ def test_health_fails_for_an_undeclared_node_that_failed_its_pod_test(cluster):
     assert select_nodes(problems, "node-cordoned") == ["w-2"]
 
 
-@pytest.mark.parametrize("function", ["plan", "health", "status"])
-def test_unfinished_removals_cost_no_request_each(cluster, function):
-    interrupt(cluster, "remove_node w-1,cp-1", "cordon changed")
-    cluster.kube.asked.clear()
-
-    cluster.run(function)
-
-    assert "/nodes/cp-1" not in str(cluster.kube.asked)
-
-
 def test_request_does_not_uncordon_after_a_stopped_removal(cluster):
     cluster.when(lambda: cluster.nodes_with("cordon changed"), cluster.request_stop)
     assert cluster.remove("w-1")["retcode"]

@@ -8,9 +8,10 @@ from concurrent import futures
 from dataclasses import dataclass
 from functools import cache, partial
 
+from metalk8s_expand.cluster.nodes.health import is_ready
 from metalk8s_expand.cluster.workloads import blocked_pods, owners
 from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod, Cause
-from metalk8s_expand.cluster.workloads.drain_rules import get_pod_identity, get_workload
+from metalk8s_expand.cluster.workloads.drain_rules import Owner, get_pod_identity, get_workload
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube
@@ -134,26 +135,26 @@ def explain_rejections(
     kube: Kube, results: Sequence[tuple[PodObject, EvictionResult]]
 ) -> dict[str, BlockedPod]:
     """Explain each failed eviction, by the Pod's UID."""
-    list_replicas = cache(partial(_list_replicas, kube))
+    list_unready = cache(partial(_list_unready, kube))
     rejections = {}
     for pod, result in results:
         if not result.failed:
             continue
         blocked = blocked_pods.explain_rejection(pod, result.status, result.message)
         if blocked.cause is Cause.DISRUPTION_BUDGET:
-            replicas = list_replicas(
-                pod["metadata"]["namespace"], blocked_pods.select_replicas(pod)
-            )
-            own = [each for each in replicas if get_workload(each) == get_workload(pod)]
-            blocked = blocked_pods.explain_budget(blocked, pod, own)
+            unready = list_unready(pod["metadata"]["namespace"], blocked_pods.select_replicas(pod))
+            blocked = blocked_pods.explain_budget(blocked, pod, unready.get(get_workload(pod), ()))
         rejections[get_pod_identity(pod)] = blocked
     return rejections
 
 
-def _list_replicas(kube: Kube, namespace: str, selector: str) -> list[PodObject]:
-    """Return the selected Pods. They only add detail, so an error yields none."""
+def _list_unready(kube: Kube, namespace: str, selector: str) -> dict[Owner, list[PodObject]]:
+    """These Pods only add detail, so an error yields none."""
+    unready: dict[Owner, list[PodObject]] = {}
     try:
-        return owners.list_pods(kube, namespace, selector)
+        for pod in owners.list_pods(kube, namespace, selector):
+            if not is_ready(pod):
+                unready.setdefault(get_workload(pod), []).append(pod)
     except UnreachableError as error:
         log.debug("cannot list the replicas of a Pod: %s", error.message)
-        return []
+    return unready

@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
+from functools import cached_property
 from typing import Any, TypedDict
 
 from metalk8s_expand.cluster.nodes.termination import is_terminating
@@ -211,7 +212,17 @@ class Consent:
     def _names(self, loss: Loss) -> bool:
         if loss.flags and loss.flags <= self.flags:
             return True
-        return any(_matches(loss, each) for each in (self.patterns or "").split(",") if each)
+        # A suggested command names each loss, so those patterns must not all be tried on each.
+        named = self._patterns & {loss.name, loss.scope, loss.scope.partition("/")[0]}
+        return any(_matches(loss, each) for each in (*named, *self._globs))
+
+    @cached_property
+    def _patterns(self) -> set[str]:
+        return set((self.patterns or "").split(",")) - {""}
+
+    @cached_property
+    def _globs(self) -> list[str]:
+        return [each for each in self._patterns if not set(each).isdisjoint("*?[")]
 
 
 def _matches(loss: Loss, pattern: str) -> bool:

@@ -161,18 +161,23 @@ class _NodeLoad:
         self._free = objects.parse_resources((node.get("status") or {}).get("allocatable"))
         self._is_capacity_known = bool(self._free)
         self._pods: list[PodObject] = []
+        # The few that have an anti-affinity.
+        self._averse: list[PodObject] = []
         for pod in pods:
             if not drain_rules.has_finished(pod) and not is_terminating(pod):
                 self.add(pod)
 
     def add(self, pod: PodObject) -> None:
         self._pods.append(pod)
+        if _list_aversions(pod):
+            self._averse.append(pod)
         self._free -= sum_resources(pod)
 
     def replace(self, victims: Sequence[PodObject], pod: PodObject) -> None:
         for victim in victims:
             self._pods.remove(victim)
             self._free += sum_resources(victim)
+        self._averse = list(filter(_list_aversions, self._pods))
         self.add(pod)
 
     def find_victims(self, pod: PodObject) -> list[PodObject]:
@@ -183,7 +188,8 @@ class _NodeLoad:
         lower = [each for each in self._pods if _get_priority(each) < _get_priority(pod)]
         if not lower:
             return []
-        trial = _NodeLoad(self._node, [each for each in self._pods if each not in lower])
+        kept = [each for each in self._pods if _get_priority(each) >= _get_priority(pod)]
+        trial = _NodeLoad(self._node, kept)
         if not trial.has_room_for(sum_resources(pod)) or trial.repels(pod):
             return []
         trial.add(pod)
@@ -199,14 +205,14 @@ class _NodeLoad:
         return not self._is_capacity_known or requests <= self._free
 
     def repels(self, pod: PodObject) -> bool:
-        return any(self._avoids(pod, other) or self._avoids(other, pod) for other in self._pods)
+        if _list_aversions(pod) and any(self._avoids(pod, other) for other in self._pods):
+            return True
+        return any(self._avoids(other, pod) for other in self._averse)
 
     def _avoids(self, pod: PodObject, other: PodObject) -> bool:
         """Return whether the anti-affinity of ``pod`` forbids sharing this Node with ``other``."""
-        affinity = (pod.get("spec") or {}).get("affinity") or {}
-        anti_affinity = affinity.get("podAntiAffinity") or {}
         namespace = get_metadata(other)["namespace"]
-        for term in anti_affinity.get("requiredDuringSchedulingIgnoredDuringExecution") or ():
+        for term in _list_aversions(pod):
             # The labels of namespaces are unknown, so only an empty selector counts as a match.
             default = [] if "namespaceSelector" in term else [get_metadata(pod)["namespace"]]
             namespaces = term.get("namespaces") or default
@@ -218,6 +224,11 @@ class _NodeLoad:
             ):
                 return True
         return False
+
+
+def _list_aversions(pod: PodObject) -> Sequence[objects.PodAffinityTerm]:
+    anti_affinity = ((pod.get("spec") or {}).get("affinity") or {}).get("podAntiAffinity") or {}
+    return anti_affinity.get("requiredDuringSchedulingIgnoredDuringExecution") or ()
 
 
 def sum_resources(pod: PodObject, kind: _Kind = "requests") -> Counter[str]:

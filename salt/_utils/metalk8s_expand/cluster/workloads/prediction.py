@@ -200,20 +200,24 @@ def find_losses(
     groups: dict[Owner, list[PodObject]] = {}
     for pod in pods:
         groups.setdefault(get_workload(pod), []).append(pod)
+    unfinished = []
     for owner, group in groups.items():
         # A Pod that cannot run would never finish.
         may_finish = not all(map(explain_failure, group))
         if may_finish and _fails_job(kube, owner, group, other_evictions.get(owner, 0)):
-            losses = _let_finish(losses, node, group, "fails without a retry")
+            unfinished.append(_let_finish(node, group, "fails without a retry"))
         elif may_finish and loss_rules.may_not_be_replaced(group[0]):
-            losses = _let_finish(losses, node, group, "may not get another Pod")
+            unfinished.append(_let_finish(node, group, "may not get another Pod"))
         elif may_finish and departure.returns and loss_rules.ends_by_itself(group[0]):
-            losses = _let_finish(losses, node, group, "is interrupted")
+            unfinished.append(_let_finish(node, group, "is interrupted"))
         elif departure.returns and drain_rules.tolerates_cordon(group[0]):
             what = "tolerates the cordon, so it may be killed with the host, and start unchecked"
             is_safe = all(map(loss_rules.is_safe_to_evict, group))
             needs_consent = not is_safe or format_pod_name(group[0]) in confined
             losses.append(build_loss(LossCode.POD, node, owner, what, needs_consent=needs_consent))
+    # A Pod that finishes loses no files, either.
+    waits = {each.subject: each.wait for each in unfinished}
+    losses = [*unfinished, *(replace(each, wait=waits.get(each.subject)) for each in losses)]
     if departure.is_dead:
         losses = [replace(loss, needs_consent=False) for loss in losses]
     moving = [pod for pod in pods if format_pod_name(pod) not in confined]
@@ -226,19 +230,13 @@ def _fails_job(kube: Kube, owner: Owner, pods: Sequence[PodObject], evicted_coun
     return loss_rules.fails_job(owners.read_owner(kube, owner) or {}, pods, evicted_count)
 
 
-def _let_finish(
-    losses: Sequence[Loss], node: str, pods: Sequence[PodObject], what: str
-) -> list[Loss]:
-    """Make the drain wait for these Pods of one workload, which then lose no files, either."""
+def _let_finish(node: str, pods: Sequence[PodObject], what: str) -> Loss:
+    """Return a loss that makes the drain wait for these Pods of one workload."""
     job = get_workload(pods[0])
     hint = f"let it finish, with a longer drain_timeout_s, or add accept_loss={format_scope(job)}"
     wait = BlockedPod(format_pod_name(pods[0]), Cause.JOB, f"if it is evicted, {job} {what}", hint)
     is_safe = all(map(loss_rules.is_safe_to_evict, pods))
-    failure = build_loss(LossCode.WORKLOAD, node, job, what, needs_consent=not is_safe)
-    return [
-        replace(each, wait=wait) if each.subject == failure.subject else each
-        for each in [failure, *losses]
-    ]
+    return build_loss(LossCode.WORKLOAD, node, job, what, needs_consent=not is_safe, wait=wait)
 
 
 def _find_earlier_losses(kube: Kube, departure: Departure, clock: Clock) -> list[Loss]:

@@ -6,37 +6,19 @@ from collections.abc import Sequence
 from contextlib import closing
 
 from metalk8s_expand.cluster.nodes import health, manifest
-from metalk8s_expand.cluster.nodes.heartbeats import KubeletMonitor
-from metalk8s_expand.cluster.nodes.termination import is_terminating
-from metalk8s_expand.cluster.workloads import blocked_pods, drain_rules
-from metalk8s_expand.cluster.workloads.blocked_pods import BlockedPod, Cause, compute_grace_left_s
-from metalk8s_expand.cluster.workloads.drain_rules import (
-    format_pod_name,
-    select_daemon_set_pods,
-    select_pods_to_evict,
-)
-from metalk8s_expand.cluster.workloads.eviction import Evictions, explain_rejections
+from metalk8s_expand.cluster.workloads import drain_rules
+from metalk8s_expand.cluster.workloads.eviction import Evictions
 from metalk8s_expand.cluster.workloads.recovery_rules import Disturbance
 from metalk8s_expand.operations.drain import MAX_EVICTION_BLOCK_S, POLL_INTERVAL_S
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.removal import safety_checks
 from metalk8s_expand.operations.removal.operation import Removal
-from metalk8s_expand.operations.removal.planning.plan import NodeRemovalPlan
-from metalk8s_expand.operations.removal.safety_checks import ensure_not_called_off
-from metalk8s_expand.platform.clock import Clock, Pending, Task, Wait, collect_problems, poll
+from metalk8s_expand.platform.clock import Pending, Task, Wait, collect_problems, poll
 from metalk8s_expand.platform.console.formatting import format_count, format_first_names
 from metalk8s_expand.platform.errors import DeadlineError
 from metalk8s_expand.platform.kubernetes import client
-from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.objects import PodObject, get_uid
-from metalk8s_expand.platform.messages import (
-    GENERAL_CODE,
-    Hint,
-    Notice,
-    join_hints,
-    label_with_node,
-    to_notice,
-)
+from metalk8s_expand.platform.messages import GENERAL_CODE, Hint, Notice, join_hints, to_notice
 from metalk8s_expand.runs.output.lines import NOTHING_TO_DO
 from metalk8s_expand.runs.output.progress import WaitNotice
 from metalk8s_expand.runs.steps import StepName
@@ -58,21 +40,19 @@ def cordon_node(removal: Removal) -> str:
     # The intent is about the planned Node, so it would not explain a cordon on another one.
     if is_other and not manifest.is_self_registered(node or {}):
         raise node_registration.build_deletion_error(removal.name)
-    return "cordoned" if node_registration.cordon(kube, removal.name) else NOTHING_TO_DO
+    has_cordoned = node and node_registration.cordon(kube, removal.name, get_uid(node))
+    return "cordoned" if has_cordoned else NOTHING_TO_DO
 
 
 def drain_node(removal: Removal) -> Task[str]:
     """Evict the node's Pods, and wait until their volumes are detached and their workloads work."""
-    ensure_not_called_off(removal)
+    safety_checks.ensure_not_called_off(removal)
     drain = removal.drain
     summary = yield from drain.evict()
     if drain.abandoned:
         # Their volumes stay mounted until the host is reset.
-        names = format_first_names(sorted(map(format_pod_name, drain.abandoned)))
-        note = (
-            f"the kubelet of {removal.name} could not stop these Pods, so they were left to the"
-            f" reset of the host: {names}"
-        )
+        names = format_first_names(sorted(map(drain_rules.format_pod_name, drain.abandoned)))
+        note = f"the kubelet of {removal.name} could not stop these Pods before the wipe: {names}"
         removal.batch.notes.append(to_notice(note))
     else:
         yield from wait_for_volumes(removal, StepName.DRAIN)
@@ -89,9 +69,9 @@ def evict_daemon_set_pods(removal: Removal) -> Task[None]:
 
     A failure only adds a note, because garbage collection finishes the work.
     """
-    batch = removal.batch
+    batch, kube = removal.batch, removal.run.cluster.kube
     with batch.attempt(f"the eviction of the DaemonSet Pods of {removal.name}"):
-        pods = select_daemon_set_pods(removal.run.cluster.kube.list_node_pods(removal.name))
+        pods = drain_rules.select_daemon_set_pods(kube.list_node_pods(removal.name))
         if pods and (remaining := (yield from evict_without_grace(removal, pods))):
             batch.notes.append(describe_unevicted(removal.name, remaining))
 
@@ -112,59 +92,9 @@ def evict_without_grace(removal: Removal, pods: Sequence[PodObject]) -> Task[lis
 
 
 def describe_unevicted(node: str, pods: Sequence[PodObject]) -> Notice:
-    names = format_first_names([format_pod_name(pod) for pod in pods])
-    message = (
-        "these Pods could not be evicted, so Kubernetes deletes them about a minute after the"
-        f" Node: {names}"
-    )
-    return label_with_node(GENERAL_CODE, node, message)
-
-
-def predict_blocked_pods(
-    kube: Kube, plan: NodeRemovalPlan, timeout_s: float, clock: Clock
-) -> Task[list[BlockedPod]]:
-    """Return the Pods that would hold up a drain that started now. Nothing is changed."""
-    inventory = plan.inventory
-    accepted = {loss.name for loss in plan.accepted_losses}
-    waits = {
-        loss.wait.pod: loss.wait
-        for loss in inventory.losses
-        if loss.wait and loss.scope not in accepted
-    }
-    pods = [
-        pod for pod in select_pods_to_evict(inventory.pods) if format_pod_name(pod) not in waits
-    ]
-    running = [pod for pod in pods if not is_terminating(pod)]
-    with closing(Evictions(kube, running, dry_run=True)) as evictions:
-        evictions.wait()
-    rejected = [*waits.values(), *explain_rejections(kube, evictions.results).values()]
-
-    rejected_names = {blocked.pod for blocked in rejected}
-    slow = []
-    for pod in pods:
-        if format_pod_name(pod) in rejected_names:
-            continue
-        prediction = _predict_termination(pod, timeout_s, clock.now())
-        if prediction:
-            slow.append(prediction)
-
-    # The drain does not wait for Pods to terminate if the kubelet is dead. If the Node is not
-    # Ready, it only waits until their grace period is over.
-    if not slow or not (yield from KubeletMonitor(kube, inventory.name, clock).wait_for_renewal()):
-        return rejected
-    if health.find_ready_problems(inventory.node or {}):
-        slow = [blocked for blocked in slow if blocked.cause is Cause.GRACE_PERIOD]
-    return [*rejected, *slow]
-
-
-def _predict_termination(pod: PodObject, timeout_s: float, now: float) -> BlockedPod | None:
-    """Return why a Pod may take longer than the drain timeout to terminate, or None."""
-    if not is_terminating(pod):
-        return blocked_pods.predict_slow_termination(pod, timeout_s)
-    grace_left_s = compute_grace_left_s(pod, now)
-    blocked = blocked_pods.explain_termination(pod, grace_left_s)
-    leaves_in_time = blocked.cause is Cause.GRACE_PERIOD and grace_left_s <= timeout_s
-    return None if leaves_in_time else blocked
+    names = format_first_names([drain_rules.format_pod_name(pod) for pod in pods])
+    message = f"these Pods could not be evicted, so they go a minute after the Node: {names}"
+    return Notice(GENERAL_CODE, message, node, f"{node}: ")
 
 
 def wait_for_volumes(removal: Removal, step: StepName) -> Task[bool]:
@@ -193,15 +123,12 @@ def wait_for_volumes(removal: Removal, step: StepName) -> Task[bool]:
         return False
 
 
-# Release the Pods and volumes of a dead node, with Kubernetes's non-graceful node shutdown.
-#
-# Without the taint, Kubernetes waits six minutes for the kubelet to unmount a volume. The taint
-# only works while the Node exists, so the removal must not continue before the volumes are
-# detached.
-
-
 def mark_out_of_service(removal: Removal, step: StepName = StepName.OUT_OF_SERVICE) -> Task[str]:
-    """Taint the Node, and wait until its workloads can start elsewhere."""
+    """Release the Pods and volumes of a dead node, with Kubernetes's non-graceful node shutdown.
+
+    Without the taint, Kubernetes waits six minutes for the kubelet to unmount a volume. The taint
+    only works while the Node exists, so the removal must wait until the volumes are detached.
+    """
     volumes = removal.batch.attachments.read().get(removal.name, [])
     if step is StepName.OUT_OF_SERVICE:
         _watch_workloads(removal)

@@ -36,11 +36,9 @@ from metalk8s_expand.platform.ssh.target import Target
 
 log = logging.getLogger(__name__)
 
-# The modes of ``remote/reset_host.py``. This one inspects the host and changes nothing.
+# The modes of the script. The first one changes nothing.
 INSPECT = "look"
-# Stops the API server.
 STOP_API_SERVER = "stop_api_server"
-# Stops all cluster services and wipes their files.
 RESET = "reset"
 
 # The kubelet may be slow to stop an API server, and a disk may be slow to delete etcd's data.
@@ -72,11 +70,7 @@ class _OptionalInspection(TypedDict, total=False):
 
 
 class InspectionResponse(_OptionalInspection):
-    """The JSON that ``remote/reset_host.py`` prints after inspecting a host.
-
-    ``HostReport`` documents the fields. There, ``authority`` is called ``has_ca_key``, and
-    ``traces`` is called ``cluster_paths``.
-    """
+    """What the script prints after an inspection. ``HostReport`` explains the fields."""
 
     machine_id: str
     names: list[str]
@@ -94,7 +88,7 @@ class _OptionalChange(TypedDict, total=False):
 
 
 class ChangeResponse(_OptionalChange):
-    """The JSON that ``remote/reset_host.py`` prints after a request to change a host."""
+    """What the script prints after a request to change the host."""
 
     changes: list[str]
     # What the script deliberately left in place.
@@ -112,9 +106,7 @@ _ACTIONS = {STOP_API_SERVER: "stop its API server", RESET: "complete the reset"}
 
 
 def build_target(cluster: ClusterContext, settings: Settings, node: NodeSpec) -> Target:
-    """Return the SSH connection settings for a node's host."""
-    access = roster.build_settings(cluster.opts, settings)
-    return roster.build_ssh_targets([node], access)[0]
+    return roster.build_ssh_targets([node], roster.build_settings(cluster.opts, settings))[0]
 
 
 def inspect_hosts(
@@ -147,11 +139,7 @@ def _inspect_concurrently(
 def inspect_host(
     cluster: ClusterContext, settings: Settings, node: NodeSpec | None
 ) -> HostInventory:
-    """Find out over SSH which node a host is, and which parts of the cluster are on it.
-
-    An SSH failure, or an unknown address (``node`` is None), is described in the result instead of
-    being raised.
-    """
+    """A failed login or an unknown address is described in the result, and not raised."""
     if node is None:
         return HostInventory(failure="neither the declaration nor a Node has its address")
     try:
@@ -164,11 +152,10 @@ def inspect_host(
             responds=error.cause not in NO_RESPONSE_CAUSES,
             cause=error.cause,
         )
-    return HostInventory(parse_host_report(cast("InspectionResponse", response)))
+    return HostInventory(_parse_report(cast("InspectionResponse", response)))
 
 
-def parse_host_report(response: InspectionResponse) -> HostReport:
-    """Convert the JSON from an inspection by ``remote/reset_host.py`` into a ``HostReport``."""
+def _parse_report(response: InspectionResponse) -> HostReport:
     return HostReport(
         machine_id=response.get("machine_id", ""),
         names=tuple(response.get("names", ())),
@@ -197,19 +184,13 @@ def apply_action(
     epoch: int | None,
     identity: str = "",
 ) -> tuple[list[str], list[Hint]]:
-    """Stop the API server on a node's host, or reset the host, depending on ``mode``.
+    """Return what was changed on the host, and what was deliberately left in place.
 
-    ``mode`` is ``STOP_API_SERVER`` or ``RESET``. ``epoch`` is the fencing token of this run's lock,
-    with which the host rejects requests from older runs. It also rejects them unless it still has
-    the ``identity`` from its inspection. Return two lists of messages: what was changed,
-    and what was deliberately left in place.
-
-    Raises ConflictError if the host rejects the request, and DeployError if some changes fail.
+    The host rejects the request if it has seen a later ``epoch`` of the lock, or if it no longer
+    has the ``identity`` from its inspection.
     """
     try:
-        response = cast(
-            "ChangeResponse", run_action(cluster, settings, node, mode, epoch, identity)
-        )
+        result = run_action(cluster, settings, node, mode, epoch, identity)
     except UnreachableError as error:
         raise UnreachableError(
             Hint(f"cannot {_ACTIONS[mode]}: ", error.headline),
@@ -221,6 +202,7 @@ def apply_action(
             retry=error.retry,
             cause=error.cause,
         ) from error
+    response = cast("ChangeResponse", result)
     if response["refused"]:
         raise ConflictError(
             f"the host rejected the request to {_ACTIONS[mode]}: {response['refused']}",
@@ -251,11 +233,7 @@ def run_action(
     epoch: int | None = None,
     identity: str = "",
 ) -> Mapping[str, object]:
-    """Run ``remote/reset_host.py`` on a host, and return its validated and sanitized response.
-
-    ``mode`` is ``INSPECT``, ``STOP_API_SERVER`` or ``RESET``. Raises UnreachableError if there is
-    no valid response.
-    """
+    """Return the script's sanitized response. Raise UnreachableError without a valid one."""
     script_timeout_s = SCRIPT_TIMEOUTS_S[mode]
     target = build_target(cluster, settings, node)
     request = {
@@ -289,11 +267,7 @@ def run_action(
 
 
 def _read_pod_networks(cluster: ClusterContext, settings: Settings) -> list[str]:
-    """Return the cluster's Pod CIDR as a list, which is empty if the CIDR is unknown.
-
-    ``remote/reset_host.py`` uses the CIDR to tell routes to Pods from the host's other routes. On a
-    host with flannel, that script can also read the CIDR locally.
-    """
+    """The script tells the routes to Pods by it. With flannel, it can also read it locally."""
     if settings.pod_cidr:
         return [settings.pod_cidr]
     try:

@@ -59,10 +59,7 @@ class RemovalOptions(RunOptions):
         return Consent(self.accept_loss, frozenset(flags))
 
     def build_command(self, node: str, **overrides: object) -> Command:
-        """Return the command that removes ``node`` with these options, apart from ``wait_s``.
-
-        ``overrides`` add or replace arguments.
-        """
+        """Return the command that removes ``node`` with these options, apart from ``wait_s``."""
         arguments = collect_arguments(self, **{"wait_s": 0, **overrides})
         # Only a replacement has this option.
         arguments.pop("probe", None)
@@ -117,6 +114,11 @@ class RemovalRequest:
     def reuses_name(self) -> bool:
         """Whether a new node takes the name, which then no longer leads to the old host."""
         return self.replacement is not None and self.replacement.new.name in self.names
+
+    @property
+    def names_new_node(self) -> bool:
+        """Whether the old node has gone, so that its name may stand for the new one."""
+        return self.is_cleanup_only and self.reuses_name
 
     @property
     def outcome(self) -> Outcome:

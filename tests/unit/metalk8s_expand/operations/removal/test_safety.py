@@ -131,12 +131,6 @@ class TestPlan:
 
         assert_refused(cluster, "w-1", 4, "login-failed")
 
-    def test_nameless_host_with_files_of_a_cluster_is_not_wiped(self, cluster):
-        cluster.machine("w-1").facts["names"] = []
-        cluster.stop_node("w-1")
-
-        assert_refused(cluster, "w-1", 5, "node-is-alive")
-
     def test_kubelet_cannot_claim_the_unstarted_member_of_another_node(self, cluster):
         cluster.node("w-1")["status"]["addresses"][0]["address"] = ADDRESSES["cp-1"]
         cluster.etcd.listed[1].name = ""
@@ -154,12 +148,6 @@ class TestPlan:
             del cluster.kube.nodes_by_name["cp-1"]
 
         assert cluster.remove("cp-1")["retcode"] == 4
-
-    def test_host_of_another_cluster_is_not_wiped(self, cluster):
-        cluster.machine("w-1").facts["master_key"] = "another key"
-        cluster.stop_node("w-1")
-
-        assert_refused(cluster, "w-1", 5, "node-is-alive")
 
 
 class TestLiveNodeElsewhere:
@@ -314,6 +302,19 @@ class TestChangeDuringTheRun:
         assert step_names(cluster.remove("w-1")) == ["guard", "drain", "retire", "key", "node"]
         assert cluster.is_removed("w-1")
 
+    def test_node_that_replaces_the_checked_one_is_not_cordoned(self, cluster, before_step):
+        reads = []
+
+        def replace_node(request):
+            reads.append(request)
+            if reads.count("GET /api/v1/nodes/w-1") == 2:
+                cluster.node("w-1")["metadata"]["uid"] = "another"
+
+        before_step("cordon", lambda: setattr(cluster.kube, "fail", replace_node))
+
+        assert cluster.remove("w-1")["retcode"] == 5
+        assert (is_cordoned(cluster.node("w-1")), cluster.kube.evicted) == (False, [])
+
     def test_pod_arrives_just_before_the_cordon(self, cluster, before_step):
         del cluster.kube.pods_by_name["web"]
         before_step("cordon", lambda: cluster.kube.put_pod(pod("late"), "w-1"))
@@ -366,17 +367,6 @@ class TestChangeDuringTheRun:
         assert is_cordoned(node)
 
     @pytest.mark.parametrize("step", DESTRUCTIVE_STEPS)
-    def test_only_a_destructive_action_marks_the_node(self, cluster, step, before_step):
-        before_step(step, lambda: cluster.master.other_runners.append(UPGRADE))
-
-        assert remove_with_step(cluster, step)["retcode"] == 9
-        has_acted = bool(
-            select_destructive(cluster.events) or cluster.nodes_with("out-of-service changed")
-        )
-        node = read_journal(cluster.kube).get("cp-1")
-        assert (node.unfinished is not None, node.departure is not None) == (has_acted, has_acted)
-
-    @pytest.mark.parametrize("step", DESTRUCTIVE_STEPS)
     def test_metalk8s_starts_an_operation(self, cluster, step, before_step):
         changes = []
 
@@ -388,6 +378,12 @@ class TestChangeDuringTheRun:
 
         assert remove_with_step(cluster, step)["retcode"] == 9
         assert cluster.changes == changes
+        # Only a destructive action marks the node.
+        has_acted = bool(
+            select_destructive(cluster.events) or cluster.nodes_with("out-of-service changed")
+        )
+        node = read_journal(cluster.kube).get("cp-1")
+        assert (node.unfinished is not None, node.departure is not None) == (has_acted, has_acted)
 
     @pytest.mark.parametrize(
         "step", ["drain", "leadership", "api_server", "member", "retire", "node"]

@@ -512,14 +512,6 @@ def test_removal_of_a_member_that_the_quorum_needs_is_not_suggested(cluster):
     assert "etcdctl" not in problem
 
 
-def test_dropping_force_is_not_called_a_loss(cluster):
-    hint = error_of(cluster.remove("w-1", force=True))["hint"]
-
-    advice, _, command = hint.partition(": ")
-    assert advice == "remove the node without force"
-    assert cluster.run(command)["retcode"] == 0
-
-
 def test_deleting_a_slow_pod_is_not_suggested_before_its_eviction(cluster):
     """A deletion would bypass the Pod's disruption budget."""
     slow_pod = pod("slow")

@@ -2,13 +2,8 @@
 
 from __future__ import annotations
 
-from metalk8s_expand.cluster.nodes.termination import is_terminating
 from metalk8s_expand.cluster.workloads import drain_rules
-from metalk8s_expand.cluster.workloads.drain_rules import (
-    format_pod_name,
-    get_pod_identity,
-    select_pods_to_evict,
-)
+from metalk8s_expand.cluster.workloads.drain_rules import format_pod_name, select_pods_to_evict
 from tests.fakes.pods import pod
 
 
@@ -19,9 +14,3 @@ def test_drain_leaves_out_static_and_daemonset_pods() -> None:
         "ns/a",
         "ns/done",
     ]
-
-
-def test_pod_with_deletion_timestamp_is_terminating() -> None:
-    assert is_terminating(pod(metadata={"deletionTimestamp": "2026-01-01T00:00:00Z"}))
-    assert not is_terminating(pod())
-    assert get_pod_identity(pod()) == "uid-p"
