@@ -41,7 +41,7 @@ from metalk8s_expand.platform.kubernetes.objects import NodeObject
 from metalk8s_expand.platform.salt import running_jobs
 from metalk8s_expand.platform.salt.pillar import read_declared_pillar
 from metalk8s_expand.platform.salt.pillar_overlay import PillarOverlay
-from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION
+from metalk8s_expand.platform.salt.saltenv import DEPLOY_NODE_SLS
 from tests.fakes.minions import FakeMinions, live_minions
 from tests.fakes.orchestrations import SUCCESS
 from tests.fakes.pod_network import FakePodNetwork
@@ -114,7 +114,7 @@ class FakeOrchestrations:
     ) -> None:
         """Ask the parent process to make the node Ready, and wait until it has."""
         ensure_can_fork()
-        if sls == ORCHESTRATION:
+        if sls == DEPLOY_NODE_SLS:
             print(pillar["orchestrate"]["node_name"], flush=True)
             sys.stdin.readline()
 

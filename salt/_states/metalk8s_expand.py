@@ -12,7 +12,7 @@ from metalk8s_expand.commands.boundary import build_failed_state, drop_salt_kwar
 from metalk8s_expand.commands.state_result import build_state_result
 from metalk8s_expand.loader import detect_mixed_installation
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.salt_calls.runners import call_runner
+from metalk8s_expand.platform.salt.in_process.runners import call_runner
 
 __virtualname__ = "metalk8s_expand"
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from metalk8s_expand.platform.child_process import ensure_can_fork
-from metalk8s_expand.platform.salt.saltenv import PREPARATION
+from metalk8s_expand.platform.salt.saltenv import PREPARE_NODE_SLS
 from tests.fakes.clock import FakeClock
 
 SUCCESS: Any = {
@@ -84,7 +84,7 @@ class FakeOrchestrations:
         ensure_can_fork()
         self.epochs.add(pillar["orchestrate"]["epoch"])
         name = pillar["orchestrate"]["node_name"]
-        prepares = sls == PREPARATION
+        prepares = sls == PREPARE_NODE_SLS
         if prepares:
             self.preparations.add(jid)
         job_return = self._get_return(jid, name)

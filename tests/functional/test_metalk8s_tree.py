@@ -72,7 +72,7 @@ from metalk8s_expand.platform.salt import orchestrations
 from metalk8s_expand.platform.salt.file_server import FileServer
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.salt import orchestration_result
-from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION
+from metalk8s_expand.platform.salt.saltenv import DEPLOY_NODE_SLS
 from metalk8s_expand.operations.preflight.cluster_checks import find_saltenv_blockers
 
 class Wire:
@@ -99,7 +99,7 @@ salt.config.mminion_config(opts["conf_file"], opts)
 started, found = {}, {}
 for name, saltenv in given["runs"]:
     started[name + " " + saltenv] = job = jobs.generate_job_id()
-    jobs.start(job, ORCHESTRATION, saltenv, {"orchestrate": {"node_name": name, "epoch": 7}})
+    jobs.start(job, DEPLOY_NODE_SLS, saltenv, {"orchestrate": {"node_name": name, "epoch": 7}})
 end = time.monotonic() + 240
 while len(found) < len(started) and time.monotonic() < end:
     for title, job in started.items():

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from metalk8s_expand.platform.salt import generated_sls
-from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, PREPARATION
+from metalk8s_expand.platform.salt.saltenv import DEPLOY_NODE_SLS, PREPARE_NODE_SLS
 from metalk8s_expand.platform.salt.sls_renderer import open_renderer
 from tests.simulation.cluster import VERSION, Cluster
 
@@ -27,9 +27,9 @@ def test_updated_pillar_renders_like_a_new_renderer(cluster):
     def render(first, *updates):
         with open_renderer(cluster.opts, f"metalk8s-{VERSION}", build_pillar(first)) as renderer:
             for roles in updates:
-                renderer.render(ORCHESTRATION, {"manage.up": []})
+                renderer.render(DEPLOY_NODE_SLS, {"manage.up": []})
                 renderer.update_pillar(build_pillar(roles))
-            return list(renderer.render(ORCHESTRATION, {"manage.up": []}))
+            return list(renderer.render(DEPLOY_NODE_SLS, {"manage.up": []}))
 
     assert render(ROLES, ["node"]) == render(["node"]) != render(ROLES) == render(["node"], ROLES)
 
@@ -59,7 +59,7 @@ def test_preparation_renders_with_the_images_of_the_release(cluster):
     pillar = {"orchestrate": cluster.preparations[0].options}
 
     with open_renderer(opts, saltenv, pillar) as renderer:
-        states = renderer.render(PREPARATION, {})
+        states = renderer.render(PREPARE_NODE_SLS, {})
 
     first, *_, last = states
     assert first == "Set grains ssh"

@@ -152,8 +152,8 @@ class Master:
         cluster = self._cluster
         deployment = jobs.MetalK8sDeployment if cluster.is_metalk8s else jobs.StandaloneDeployment
         job_class, event = {
-            saltenv.PREPARATION: (jobs.Preparation, "preparation started"),
-            saltenv.ORCHESTRATION: (deployment, "deployment started"),
+            saltenv.PREPARE_NODE_SLS: (jobs.Preparation, "preparation started"),
+            saltenv.DEPLOY_NODE_SLS: (deployment, "deployment started"),
         }[sls]
 
         def start():

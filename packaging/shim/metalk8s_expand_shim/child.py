@@ -24,7 +24,7 @@ from typing import Any, NoReturn, TextIO
 TREE = Path(__file__).resolve().parents[2]
 sys.path[:0] = [str(TREE / "shim"), str(TREE / "salt" / "_utils")]
 
-from metalk8s_expand.platform.salt_calls import dispatch  # noqa: E402
+from metalk8s_expand.platform.salt.in_process import dispatch  # noqa: E402
 from metalk8s_expand_shim import wire  # noqa: E402
 
 # See prctl(2).
@@ -78,27 +78,24 @@ class SaltProcess:
 
     def _flush_logs(self) -> None:
         while self._queued_logs and not self._is_waiting:
-            self._exchange(wire.PLUGIN_CALL_ID, "write_log", self._queued_logs.popleft(), {})
+            args = self._queued_logs.popleft()
+            self._exchange(wire.Request(wire.PLUGIN_CALL_ID, "write_log", args, {}))
 
-    def call_target(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Call a function or class of ``salt_calls``."""
-        return self.request(None, name, args, kwargs)
-
-    def request(
-        self, object_id: int | None, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]
+    def call_target(
+        self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any], returns_instance: bool
     ) -> Any:
-        """Call a method of an object in Salt's process, or a function if ``object_id`` is None."""
+        """Call the function or class that has this dotted name in Salt's process."""
+        return self.send(wire.Request(None, name, args, kwargs, returns_instance))
+
+    def send(self, request: wire.Request) -> Any:
         with self._lock:
-            kind, value = self._exchange(object_id, name, args, kwargs)
+            kind, value = self._exchange(request)
             self._flush_logs()
         if kind == wire.ERROR:
             raise wire.rebuild_error(value, sys.modules.get("salt.exceptions"))
-        return Proxy(self, value) if kind == wire.OBJECT else value
+        return Proxy(self, value) if request.returns_instance else value
 
-    def _exchange(
-        self, object_id: int | None, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> Any:
-        request = {"object": object_id, "name": name, "args": args, "kwargs": kwargs}
+    def _exchange(self, request: wire.Request) -> Any:
         was_waiting = self._is_waiting
         try:
             self._is_waiting = True
@@ -106,7 +103,7 @@ class SaltProcess:
             with Connection(ours.detach()) as connection:
                 with theirs:
                     socket.send_fds(self._control, [b"\1"], [theirs.fileno()])
-                wire.send(connection, {**request, "released": self._take_released()})
+                wire.send(connection, (request, self._take_released()))
                 return wire.receive(connection)
         finally:
             self._is_waiting = was_waiting
@@ -127,7 +124,10 @@ class Proxy:
         self._object_id = object_id
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
-        return lambda *args, **kwargs: self._process.request(self._object_id, name, args, kwargs)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            return self._process.send(wire.Request(self._object_id, name, args, kwargs))
+
+        return call
 
     def __del__(self) -> None:
         self._process.released.append(self._object_id)

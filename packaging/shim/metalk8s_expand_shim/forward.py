@@ -6,7 +6,7 @@ from typing import Any, Dict, Mapping, Sequence, Tuple
 
 import salt.exceptions
 
-from metalk8s_expand.platform.salt_calls.terminal import is_salt_run
+from metalk8s_expand.platform.salt.in_process.terminal import is_salt_run
 from metalk8s_expand_shim import wire
 from metalk8s_expand_shim.process import INTERPRETER, run_child
 from metalk8s_expand_shim.server import PluginCall, Server

@@ -1,6 +1,5 @@
 """Execute the child process's requests in Salt's process."""
 
-import importlib
 import itertools
 import logging
 import ssl
@@ -10,12 +9,10 @@ from typing import Any, Dict, List, Mapping, Optional, Tuple
 
 import salt.version
 
-from metalk8s_expand.platform.salt_calls import dispatch
-from metalk8s_expand.platform.salt_calls.terminal import logs_to_terminal
+from metalk8s_expand.platform.salt.in_process import dispatch
+from metalk8s_expand.platform.salt.in_process.terminal import logs_to_terminal
 from metalk8s_expand_shim import wire
 from metalk8s_expand_shim.cancellation import Cancelled, cancel_on_hangup
-
-SALT_CALLS_PREFIX = "metalk8s_expand.platform.salt_calls."
 
 
 class PluginCall:
@@ -88,7 +85,7 @@ def _find_lowest_level(handlers: List[logging.Handler]) -> int:
 
 
 class Server:
-    """Runs the functions of ``salt_calls``, and holds the objects that the child has created."""
+    """Makes the child's calls, and holds the objects that it has created."""
 
     def __init__(self, call: PluginCall) -> None:
         self._objects: Dict[int, Any] = {wire.PLUGIN_CALL_ID: call}
@@ -97,12 +94,12 @@ class Server:
     def handle(self, connection: Connection) -> None:
         """Read one request, and send the response. Stop if the child gives up on it."""
         try:
-            request = wire.receive(connection)
+            fields, released_ids = wire.receive(connection)
         except (EOFError, OSError):
             return
         try:
             with cancel_on_hangup(connection.fileno()):
-                response = self._execute(request)
+                response = (wire.VALUE, self._execute(wire.Request(*fields), released_ids))
         except Cancelled:
             return
         except Exception as error:
@@ -112,24 +109,16 @@ class Server:
         except OSError:
             return
 
-    def _execute(self, request: Dict[str, Any]) -> Tuple[str, Any]:
-        for object_id in request["released"]:
+    def _execute(self, request: wire.Request, released_ids: List[int]) -> Any:
+        for object_id in released_ids:
             self._objects.pop(object_id, None)
-        if request["object"] is None:
-            target = _find_target(request["name"])
+        if request.object_id is None:
+            target = dispatch.resolve(request.name)
         else:
-            target = getattr(self._objects[request["object"]], request["name"])
-        result = target(*request["args"], **request["kwargs"])
-        if not isinstance(target, type):
-            return wire.VALUE, result
+            target = getattr(self._objects[request.object_id], request.name)
+        result = target(*request.args, **request.kwargs)
+        if not request.returns_instance:
+            return result
         object_id = next(self._next_ids)
         self._objects[object_id] = result
-        return wire.OBJECT, object_id
-
-
-def _find_target(name: str) -> Any:
-    """Return the function or class of ``salt_calls`` with this dotted name."""
-    if name.startswith(SALT_CALLS_PREFIX):
-        # Importing its module registers it.
-        importlib.import_module(name.rpartition(".")[0])
-    return dispatch.TARGETS[name]
+        return object_id

@@ -9,21 +9,31 @@ No other process can reach any of these sockets.
 import datetime
 import pickle
 from multiprocessing.connection import Connection
-from typing import Any, Dict, Mapping, Optional, Type
+from typing import Any, Dict, Mapping, NamedTuple, Optional, Tuple, Type
 
 # The newest protocol that Python 3.6 reads.
 PICKLE_PROTOCOL = 4
 # The ID of the object that describes the plugin call; see ``server.PluginCall``.
 PLUGIN_CALL_ID = 0
 
-# The kinds of responses: plain data, the ID of an object in Salt's process, or an exception.
+# The kinds of responses.
 VALUE = "value"
-OBJECT = "object"
 ERROR = "error"
 
 _PLAIN_TYPES = (type(None), bool, int, float, str, bytes, datetime.date, datetime.datetime)
 # The built-in exceptions that keep their class. Others arrive as subclasses of Exception.
 _BUILTIN_ERRORS = (AttributeError, KeyError, OSError, TypeError, ValueError)
+
+
+class Request(NamedTuple):
+    """A call of a method, or without ``object_id`` of a function that has this dotted name."""
+
+    object_id: Optional[int]
+    name: str
+    args: Tuple[Any, ...]
+    kwargs: Dict[str, Any]
+    # If so, the result stays in Salt's process, and the response is its ID.
+    returns_instance: bool = False
 
 
 def send(connection: Connection, message: Any) -> None:

@@ -6,7 +6,7 @@ The runner plugin therefore imports this module first.
 
 import sys
 
-from metalk8s_expand.platform.salt_calls.dispatch import is_outside_salt
+from metalk8s_expand.platform.salt.in_process.dispatch import is_outside_salt
 
 MIN_SALT = 3006
 MIN_PYTHON = (3, 10)

@@ -9,10 +9,10 @@ from types import SimpleNamespace
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments.metalk8s.deployment import INSTALLER, TRAITS
+from metalk8s_expand.platform.salt.in_process.rendering import StateRenderer
 from metalk8s_expand.platform.salt.no_op_states import OVERRIDES_KEY
 from metalk8s_expand.platform.salt.orchestration_result import find_problems
-from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, PREPARATION, format_saltenv
-from metalk8s_expand.platform.salt_calls.rendering import StateRenderer
+from metalk8s_expand.platform.salt.saltenv import DEPLOY_NODE_SLS, PREPARE_NODE_SLS, format_saltenv
 
 FAKES = Path("/run/fakes")
 TIMEOUT_S = 120
@@ -35,14 +35,14 @@ def run(declared, registered, **kwargs):
     options = INSTALLER.set_up_preparation(context, host, states)
     # Our own states log in to the host.
     ours = [key for key, state in options["states"] if "metalk8s_expand" in " ".join(state)]
-    results["preparation"] = _run_job(cluster, host, PREPARATION, options, ours)
+    results["preparation"] = _run_job(cluster, host, PREPARE_NODE_SLS, options, ours)
 
     for name, is_prepared in (("new", False), ("prepared", True)):
         (FAKES / "up").write_text(node.name if is_prepared else "")
         overrides = adjustments.build_overrides(node.name, is_prepared)
         options = {**TRAITS.options, OVERRIDES_KEY: overrides}
         no_ops = adjustments.no_ops + (states.repeated if is_prepared else ())
-        results[name] = _run_job(cluster, node, ORCHESTRATION, options, no_ops)
+        results[name] = _run_job(cluster, node, DEPLOY_NODE_SLS, options, no_ops)
 
     for service, sls in CONSUMERS.items():
         (FAKES / "unready").write_text(service)

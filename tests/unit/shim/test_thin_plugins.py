@@ -50,8 +50,14 @@ def test_code_in_the_process_of_salt_has_the_syntax_of_python_3_6():
         for name, data in thin_plugins.collect_files(ROOT).items()
         if name.endswith(".py") and not name.endswith("/child.py")
     }
-    for package in ("salt_calls", "pillar_guard"):
-        for path in (extension.PACKAGE / package).glob("*.py"):
+    for pattern in (
+        "platform/salt/in_process/*.py",
+        "platform/salt/__init__.py",
+        "pillar_guard/*.py",
+    ):
+        paths = list(extension.PACKAGE.glob(pattern))
+        assert paths, pattern
+        for path in paths:
             sources[str(path)] = path.read_bytes()
 
     for name, source in sources.items():

@@ -25,8 +25,8 @@ from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.console import salt_output
 from metalk8s_expand.platform.console.messages import render_error
 from metalk8s_expand.platform.errors import INTERNAL_HINT, ExpandError
-from metalk8s_expand.platform.salt_calls import terminal
-from metalk8s_expand.platform.salt_calls.runners import protect_events_from_forks
+from metalk8s_expand.platform.salt.in_process import terminal
+from metalk8s_expand.platform.salt.in_process.runners import protect_events_from_forks
 
 log = logging.getLogger(__name__)
 

@@ -43,7 +43,7 @@ from metalk8s_expand.platform.kubernetes.client import find_kubeconfig
 from metalk8s_expand.platform.messages import Hint, Notice, to_notice
 from metalk8s_expand.platform.salt.master import find_ignored_options
 from metalk8s_expand.platform.salt.pillar import PILLAR_KEY, read_master_pillar
-from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION
+from metalk8s_expand.platform.salt.saltenv import DEPLOY_NODE_SLS
 from metalk8s_expand.runs import unfinished
 from metalk8s_expand.runs.journal.reader import (
     describe_current_run,
@@ -58,7 +58,7 @@ from metalk8s_expand.runs.reports import storage
 
 MAX_HISTORY_ENTRIES = 10
 MAX_RUN_IDS = 20
-DEPLOY_NODE_SLS_PATH = ORCHESTRATION.replace(".", "/") + ".sls"
+DEPLOY_NODE_SLS_PATH = DEPLOY_NODE_SLS.replace(".", "/") + ".sls"
 
 
 def status(

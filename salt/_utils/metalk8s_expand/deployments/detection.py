@@ -12,7 +12,7 @@ from functools import cache
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.platform.kubernetes.objects import NodeObject, get_labels
-from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, format_saltenv
+from metalk8s_expand.platform.salt.saltenv import DEPLOY_NODE_SLS, format_saltenv
 
 RENEWAL = "metalk8s.orchestrate.renew_certificates"
 APISERVER_PROXY = "metalk8s.roles.node.apiserver_proxy"
@@ -25,7 +25,7 @@ def is_standalone(cluster: ClusterContext, version: str) -> bool:
 
 def is_metalk8s(cluster: ClusterContext, version: str) -> bool:
     """Return whether the saltenv deploys nodes with states other than this project's."""
-    can_deploy = cluster.files.has_sls(ORCHESTRATION, format_saltenv(version))
+    can_deploy = cluster.files.has_sls(DEPLOY_NODE_SLS, format_saltenv(version))
     return can_deploy and not is_standalone(cluster, version)
 
 

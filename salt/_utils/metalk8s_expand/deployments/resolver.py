@@ -50,7 +50,7 @@ def find_role_blockers(files: FileServer, nodes: Sequence[NodeSpec]) -> dict[str
             and not OPTIONAL_ROLES[role].exists(files.has_sls, node.version)
         ]
         # A saltenv that cannot deploy at all is reported by find_saltenv_blockers, more helpfully.
-        if missing and files.has_sls(saltenv.ORCHESTRATION, saltenv_name):
+        if missing and files.has_sls(saltenv.DEPLOY_NODE_SLS, saltenv_name):
             blockers[node.name] = (
                 f"{node.name} is declared with the role {', '.join(missing)}, which the saltenv"
                 f" {saltenv_name} does not have: declare other roles, or first upgrade MetalK8s"

@@ -15,7 +15,7 @@ from metalk8s_expand.deployments.resolver import resolve_deployment
 from metalk8s_expand.deployments.standalone.deployment import Standalone
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.salt.file_server import FileServer
-from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION
+from metalk8s_expand.platform.salt.saltenv import DEPLOY_NODE_SLS
 
 VERSION = "134.0.0"
 
@@ -43,7 +43,7 @@ def serve(root: Path, *names: str) -> ClusterContext:
 
 @pytest.mark.parametrize(
     ("names", "expected"),
-    [((ORCHESTRATION,), MetalK8s), ((ORCHESTRATION, RENEWAL), Standalone), ((), Standalone)],
+    [((DEPLOY_NODE_SLS,), MetalK8s), ((DEPLOY_NODE_SLS, RENEWAL), Standalone), ((), Standalone)],
 )
 def test_saltenv_is_resolved_once_from_its_states(tmp_path, server, names, expected):
     cluster = serve(tmp_path, *names)
@@ -56,7 +56,7 @@ def test_saltenv_is_resolved_once_from_its_states(tmp_path, server, names, expec
 
 
 def test_unreadable_defaults_do_not_change_the_deployment(tmp_path):
-    cluster = serve(tmp_path, ORCHESTRATION)
+    cluster = serve(tmp_path, DEPLOY_NODE_SLS)
     (tmp_path / "metalk8s" / "defaults.yaml").write_text("{")
 
     deployment = resolve_deployment(cluster, VERSION)

@@ -32,7 +32,7 @@ from metalk8s_expand.platform.kubernetes.objects import SYSTEM_NAMESPACE, get_na
 from metalk8s_expand.platform.salt import generated_sls
 from metalk8s_expand.platform.salt.file_server import FileServer
 from metalk8s_expand.platform.salt.minions import PING
-from metalk8s_expand.platform.salt.saltenv import PREPARATION, format_saltenv
+from metalk8s_expand.platform.salt.saltenv import PREPARE_NODE_SLS, format_saltenv
 from metalk8s_expand.runs.context import RunContext
 
 INSTALL_STATE_ID = "Install the packages"
@@ -76,7 +76,7 @@ def select_states(
     only_for_new = minion_down.keys() - minion_up.keys()
     is_recognized = (
         # Salt would run the saltenv's own SLS instead of the generated one.
-        not files.has_sls(PREPARATION, format_saltenv(version))
+        not files.has_sls(PREPARE_NODE_SLS, format_saltenv(version))
         and all(sls.exists(files.has_sls, version) for sls in needed)
         and replaced.isdisjoint(unknown)
         and {CHECK_HOST, known_states.INSTALL_MINION} <= only_for_new <= replaced
@@ -98,7 +98,7 @@ def select_states(
 def set_up(run: RunContext, node: NodeSpec, states: PreparationStates) -> Mapping[str, object]:
     """Store the SLS of the preparation, and return the pillar with this host's states."""
     cluster, name = run.cluster, node.name
-    generated_sls.store(cluster.opts, PREPARATION, _SOURCE)
+    generated_sls.store(cluster.opts, PREPARE_NODE_SLS, _SOURCE)
     minions = cluster.minions()
     has_minion = cluster.keys().is_verified(name)
     with run.keep_alive():

@@ -35,7 +35,7 @@ from metalk8s_expand.platform.errors import InvalidField, raise_if_error
 from metalk8s_expand.platform.kubernetes.objects import get_name
 from metalk8s_expand.platform.messages import Command
 from metalk8s_expand.platform.parsing.schema import get_nested_string
-from metalk8s_expand.platform.salt.saltenv import PREPARATION, format_saltenv
+from metalk8s_expand.platform.salt.saltenv import PREPARE_NODE_SLS, format_saltenv
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import Operation
 
@@ -77,7 +77,7 @@ class StandaloneInstaller(Installer):
                 preparation=PreparationStates(repeated=(PREPARE_STATE_ID.format(node=node.name),)),
             )
             for node in nodes
-            if cluster.files.has_sls(PREPARATION, format_saltenv(node.version))
+            if cluster.files.has_sls(PREPARE_NODE_SLS, format_saltenv(node.version))
         }
         return AdjustmentPlan(adjustments)
 

@@ -49,7 +49,7 @@ from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.errors import QuorumError
 from metalk8s_expand.platform.messages import Hint, Notice, Text
 from metalk8s_expand.platform.salt.no_op_states import OVERRIDES_KEY
-from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, PREPARATION
+from metalk8s_expand.platform.salt.saltenv import DEPLOY_NODE_SLS, PREPARE_NODE_SLS
 from metalk8s_expand.runs.output.progress import WaitNotice
 from metalk8s_expand.runs.slow_master import wait_for_services
 from metalk8s_expand.runs.steps import Step, StepName
@@ -83,7 +83,7 @@ def prepare_host(expansion: Expansion, node: NodeSpec) -> Task[None]:
         _set_up_salt_ssh(expansion, node)
         # The states depend on whether an earlier attempt has installed the minion.
         set_up = partial(get_installer(run.cluster, node).set_up_preparation, run, node, states)
-        yield from Orchestration(expansion, node, StepName.PREPARE, PREPARATION).run(set_up)
+        yield from Orchestration(expansion, node, StepName.PREPARE, PREPARE_NODE_SLS).run(set_up)
         # After a failure, the job may still be running and need the entry.
         roster.delete_entry(run.cluster.opts, node.name)
         if not progress.is_former_node:
@@ -260,7 +260,7 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
             yield from wait_for_control_plane(expansion, node)
 
     options, no_ops = _adjust_states(expansion, plan)
-    orchestration = Orchestration(expansion, node, StepName.DEPLOY, ORCHESTRATION, no_ops)
+    orchestration = Orchestration(expansion, node, StepName.DEPLOY, DEPLOY_NODE_SLS, no_ops)
     deployment = orchestration.run(lambda: options, recheck)
     yield from pod_verification.start_peer_during(expansion, name, deployment)
     if learner := expansion.learners.get(name):

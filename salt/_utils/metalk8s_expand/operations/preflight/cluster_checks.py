@@ -34,7 +34,7 @@ from metalk8s_expand.platform.kubernetes.readiness import find_api_problems
 from metalk8s_expand.platform.messages import Hint, Notice, Text, build_command, to_notice
 from metalk8s_expand.platform.salt.file_server import FileServer
 from metalk8s_expand.platform.salt.master import get_master_node
-from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, format_saltenv
+from metalk8s_expand.platform.salt.saltenv import DEPLOY_NODE_SLS, format_saltenv
 from metalk8s_expand.runs.down_nodes import discount, read_down
 from metalk8s_expand.runs.journal.reader import read_journal, read_unfinished
 from metalk8s_expand.runs.unfinished import UnfinishedByNode
@@ -200,11 +200,11 @@ def find_saltenv_blockers(files: FileServer, nodes: Sequence[NodeSpec]) -> dict[
     blockers = {}
     for version in dict.fromkeys(node.version for node in nodes):
         saltenv = format_saltenv(version)
-        if not files.has_sls(ORCHESTRATION, saltenv):
+        if not files.has_sls(DEPLOY_NODE_SLS, saltenv):
             names = [node.name for node in nodes if node.version == version]
             message = (
                 f"the saltenv {saltenv}, needed to deploy {format_first_names(names)}, has no"
-                f" {ORCHESTRATION} on this master: correct the version in the declaration, or serve"
+                f" {DEPLOY_NODE_SLS} on this master: correct the version in the declaration, or serve"
                 " its tree under file_roots"
             )
             blockers.update(dict.fromkeys(names, to_notice(message)))

@@ -49,11 +49,11 @@ from metalk8s_expand.platform.kubernetes.objects import (
 )
 from metalk8s_expand.platform.parsing.addresses import canonicalize
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
+from metalk8s_expand.platform.salt.in_process.master import get_python_version
+from metalk8s_expand.platform.salt.in_process.ssh import list_compiled_files
 from metalk8s_expand.platform.salt.master import read_extension_options, read_master_fingerprint
 from metalk8s_expand.platform.salt.minions import Minions
 from metalk8s_expand.platform.salt.pillar import read_master_pillar
-from metalk8s_expand.platform.salt_calls.master import get_python_version
-from metalk8s_expand.platform.salt_calls.ssh import list_compiled_files
 from metalk8s_expand.runs.journal.reader import read_journal
 
 log = logging.getLogger(__name__)

@@ -48,9 +48,9 @@ from metalk8s_expand.platform.messages import (
     label_with_node,
     to_notice,
 )
+from metalk8s_expand.platform.salt.in_process.terminal import hide_logs_from_terminal
 from metalk8s_expand.platform.salt.master import get_master_node
 from metalk8s_expand.platform.salt.minions import Silence
-from metalk8s_expand.platform.salt_calls.terminal import hide_logs_from_terminal
 from metalk8s_expand.runs import unfinished
 from metalk8s_expand.runs.journal.reader import describe_unfinished, read_journal
 from metalk8s_expand.runs.journal.record import JournalRecord

@@ -32,7 +32,7 @@ from metalk8s_expand.platform.messages import (
     serialize_commands,
     split_at_commands,
 )
-from metalk8s_expand.platform.salt_calls.master import has_outputter, run_outputter
+from metalk8s_expand.platform.salt.in_process.master import has_outputter, run_outputter
 
 OUTPUTTER = "metalk8s_expand"
 # Salt's default outputter indents a value by this many columns.

@@ -18,7 +18,7 @@ from contextlib import ExitStack, suppress
 from typing import TextIO
 
 from metalk8s_expand.platform.console.text import DEFAULT_WIDTH
-from metalk8s_expand.platform.salt_calls.terminal import logs_to_terminal
+from metalk8s_expand.platform.salt.in_process.terminal import logs_to_terminal
 
 CURSOR_UP = "\x1b[{}A"
 CLEAR_LINE = "\x1b[2K"

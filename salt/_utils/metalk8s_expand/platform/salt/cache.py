@@ -115,10 +115,8 @@ def load_report(path: Path) -> dict[str, Any] | None:
 
 def save_plan(opts: Mapping[str, Any], plan: Mapping[str, Any], kind: str = "plan") -> Path:
     """Store a plan, and delete the oldest ones. ``kind`` keeps the commands' plans apart."""
-    path = _write(
-        ensure_directory(opts) / f"{kind}-{plan['digest']}.json",
-        json.dumps(plan, sort_keys=True, default=str),
-    )
+    text = json.dumps(plan, sort_keys=True, default=str)
+    path = _write(ensure_directory(opts) / f"{kind}-{plan['digest']}.json", text)
     stats = {file: file.stat() for file in path.parent.glob(f"{kind}-*.json")}
     total_size = 0
     for count, file in enumerate(sorted(stats, key=lambda each: -stats[each].st_mtime), start=1):

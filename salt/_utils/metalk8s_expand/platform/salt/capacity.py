@@ -1,7 +1,4 @@
-"""Check whether the Salt master can handle the deployments, minions and job results of a run.
-
-A deployment is the orchestration that installs one node. Each runs in a process on the master.
-"""
+"""Check whether the Salt master can handle the deployments, minions and job results of a run."""
 
 from __future__ import annotations
 
@@ -11,6 +8,7 @@ import re
 import shlex
 import tempfile
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -33,20 +31,16 @@ DEPLOYMENTS_PER_CORE = 5
 OPEN_FILES_PER_MINION = 2
 # For regular files and the master's workers.
 RESERVED_OPEN_FILES = 1_000
-_HARD_OPEN_FILE_LIMIT = re.compile(r"^Max open files\s+\S+\s+(\d+)", re.MULTILINE)
-
 # The result of a deployment is a few hundred kilobytes.
 MAX_RESULT_BYTES = 1024 * 1024
 
 
 @dataclass(frozen=True)
 class Limit:
-    """How many nodes the Salt master can deploy at once, given one resource such as its memory."""
+    """How many nodes one resource of the master lets it deploy at once, and how to raise that."""
 
     maximum: int
-    # Which resource of the master imposes the limit.
     reason: str
-    # How the operator can raise it.
     hint: Text
 
 
@@ -54,49 +48,30 @@ def find_deployment_limit(opts: Mapping[str, Any], desired: int) -> Limit | None
     """Return the lowest limit that keeps the master from deploying ``desired`` nodes at once."""
     import psutil
 
+    memory_mb = psutil.virtual_memory().total // 2**20
+    mb_per_node = int(MEMORY_PER_DEPLOYMENT_MB / DEPLOYMENT_MEMORY_SHARE)
+    required_mb = desired * mb_per_node
+    # The kernel reserves part of the installed memory, so the hint names the total that counts.
+    hint = Hint("add memory until ", Command("free -m"), f" shows a total of {required_mb}")
     limits = [
         _compute_worker_limit(int(opts.get("worker_threads", DEFAULT_WORKER_THREADS)), desired),
-        _compute_memory_limit(psutil.virtual_memory().total // 2**20, desired),
+        Limit(max(1, memory_mb // mb_per_node), f"its host has {memory_mb} MB of memory", hint),
     ]
     if cores := psutil.cpu_count():
-        limits.append(_compute_cpu_limit(cores, desired))
+        reason = f"its host has {format_count(cores, 'CPU core')}"
+        advice = f"give it {math.ceil(desired / DEPLOYMENTS_PER_CORE)} CPU cores"
+        limits.append(Limit(cores * DEPLOYMENTS_PER_CORE, reason, advice))
     tightest = min(limits, key=lambda limit: limit.maximum)
     return tightest if tightest.maximum < desired else None
 
 
 def _compute_worker_limit(threads: int, desired: int) -> Limit:
     # During a deployment, the minion has the master sign certificates. Each such request blocks one
-    # worker thread until a second worker has handled the signing job:
+    # worker thread until a second worker has handled the signing job, or else for a minute:
     # https://github.com/saltstack/salt/issues/27421
-    # The second worker is needed only briefly, so all requests can share one. N deployments
-    # therefore need N + 1 workers.
-    return Limit(
-        max(1, threads - 1),
-        f"it has worker_threads: {threads}, and if more nodes request a certificate at the same"
-        " time, it blocks for a minute",
-        f"set worker_threads to {desired + 1} or more, and restart it",
-    )
-
-
-def _compute_memory_limit(total_mb: int, desired: int) -> Limit:
-    available_mb = int(total_mb * DEPLOYMENT_MEMORY_SHARE)
-    required_mb = int(desired * MEMORY_PER_DEPLOYMENT_MB / DEPLOYMENT_MEMORY_SHARE)
-    return Limit(
-        max(1, available_mb // MEMORY_PER_DEPLOYMENT_MB),
-        f"its host has {total_mb} MB of memory, and each deployment needs about"
-        f" {MEMORY_PER_DEPLOYMENT_MB} MB, with half of the memory reserved for other services",
-        # The hint refers to free -m because the kernel reserves part of the installed memory.
-        Hint("add memory until ", Command("free -m"), f" shows a total of {required_mb}"),
-    )
-
-
-def _compute_cpu_limit(cores: int, desired: int) -> Limit:
-    return Limit(
-        cores * DEPLOYMENTS_PER_CORE,
-        f"its host has {format_count(cores, 'CPU core')}, and {DEPLOYMENTS_PER_CORE} deployments"
-        " keep one busy",
-        f"give it {math.ceil(desired / DEPLOYMENTS_PER_CORE)} CPU cores",
-    )
+    # The second worker is needed only briefly, so all requests can share one.
+    hint = f"set worker_threads to {desired + 1} or more, and restart it"
+    return Limit(max(1, threads - 1), f"it has worker_threads: {threads}", hint)
 
 
 def find_open_file_problems(
@@ -104,34 +79,24 @@ def find_open_file_problems(
 ) -> list[Notice]:
     """Check that the master may open enough files to keep this many minions connected."""
     limit = int(opts.get("max_open_files", DEFAULT_MAX_OPEN_FILES))
-    if hard_limit := _read_hard_open_file_limit(opts, proc):
-        limit = min(limit, hard_limit)
+    # Any user can read this file, whereas psutil's ``rlimit`` needs privileges.
+    with suppress(KeyError, OSError, ValueError):
+        pid = int(Path(str(opts["pidfile"])).read_text(encoding="ascii"))
+        limits = Path(proc, str(pid), "limits").read_text(encoding="ascii", errors="replace")
+        if hard_limit := re.search(r"(?m)^Max open files\s+\S+\s+(\d+)", limits):
+            limit = min(limit, int(hard_limit[1]))
     required = minions * OPEN_FILES_PER_MINION + RESERVED_OPEN_FILES
-    if limit >= required:
-        return []
     message = (
         f"the master needs {required} open files for {minions} minions, but its limit is {limit}:"
         " raise max_open_files in its configuration, and LimitNOFILE of its service"
     )
-    return [to_notice(message)]
-
-
-def _read_hard_open_file_limit(opts: Mapping[str, Any], proc: str) -> int | None:
-    """Any user can read ``/proc/PID/limits``, whereas psutil's ``rlimit`` needs privileges."""
-    try:
-        pid = int(Path(str(opts["pidfile"])).read_text(encoding="ascii"))
-        limits = Path(proc, str(pid), "limits").read_text(encoding="ascii", errors="replace")
-    except (KeyError, OSError, ValueError):
-        return None
-    match = _HARD_OPEN_FILE_LIMIT.search(limits)
-    return int(match[1]) if match else None
+    return [to_notice(message)] if limit < required else []
 
 
 def ensure_space(opts: Mapping[str, Any]) -> None:
-    """Raise SettingsError if the master's job cache has no room for the result of a job.
+    """Raise SettingsError if the master's local job cache has no room for the result of a job.
 
-    Without a stored result, an orchestration that succeeded is indistinguishable from one that was
-    killed. This writes a temporary file to find out, and checks only the ``local_cache`` returner.
+    Without a stored result, an orchestration that succeeded looks like one that was killed.
     """
     if opts.get("master_job_cache") != "local_cache":
         return
@@ -141,15 +106,11 @@ def ensure_space(opts: Mapping[str, Any]) -> None:
         with tempfile.TemporaryFile(dir=directory) as file:
             file.write(bytes(MAX_RESULT_BYTES))
     except OSError as error:
-        quoted = shlex.quote(str(directory))
-        hint: Text
+        hint: Text = f"make {directory} a directory that the user of the Salt master can write to"
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            hint = Hint(
-                "free space or inodes; on the Salt master, see: ",
-                Command(f"df -h {quoted} && df -i {quoted}"),
-            )
-        else:
-            hint = f"make {directory} a directory that the user of the Salt master can write to"
+            quoted = shlex.quote(str(directory))
+            command = Command(f"df -h {quoted} && df -i {quoted}")
+            hint = Hint("free space or inodes; on the Salt master, see: ", command)
         raise SettingsError(
             f"the master cannot store results of jobs in {directory}: {error.strerror}, so nothing"
             " was started",

@@ -1,115 +1,111 @@
-"""Send events on the Salt master's event bus, and follow running orchestrations there."""
+"""Send events on the Salt master's event bus, and follow running orchestrations there.
+
+Salt's event library raises many kinds of exceptions. Events only inform, so none is passed on.
+"""
 
 from __future__ import annotations
 
 import logging
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
-from metalk8s_expand.platform.salt.orchestration_result import parse_state_event
-from metalk8s_expand.platform.salt_calls.master import EventListener, fire_event
+from metalk8s_expand.platform.parsing.schema import as_mapping
+from metalk8s_expand.platform.salt.in_process.dispatch import bind
+from metalk8s_expand.platform.sanitize import sanitize
 
 log = logging.getLogger(__name__)
+
+connect = bind("salt.utils.event.get_master_event", returns_instance=True)
 
 TIMEOUT_MS = 1000
 # After a failure, events are dropped for this long. Otherwise every step would wait for a timeout.
 BACKOFF_S = 30.0
 
-
-# Salt fires salt/run/JID/args when a state of an orchestration starts its job.
-TAG_PREFIX = "salt/run/"
-TAG_SUFFIX = "args"
 POLL_INTERVAL_S = 0.2
 # A busy master sends many events. The rest are left for the next poll.
 MAX_EVENTS_PER_POLL = 500
-# With a timeout of zero, Salt would return without reading the events that are already queued.
+# With a timeout of zero, Salt would wait forever.
 READ_TIMEOUT_S = 0.02
 
 
 class EventBus:
-    """Sends events on Salt's event bus, so that other programs can follow a command's progress."""
+    """Sends events, so that other programs can follow a command's progress."""
 
     def __init__(self, opts: Mapping[str, Any]) -> None:
         self._opts = dict(opts)
         self._suspended_until = 0.0
 
     def fire(self, tag: str, payload: Mapping[str, Any]) -> bool:
-        """Send an event and return whether the bus accepted it. Never raises."""
+        """Return whether the bus has accepted the event."""
         if time.monotonic() < self._suspended_until:
             return False
         try:
-            # The master may restart while a command is running, so each event uses a new
-            # connection.
-            accepted = fire_event(self._opts, tag, dict(payload), TIMEOUT_MS)
-        # Salt's event library raises many kinds of exceptions, and none should abort the command.
-        except Exception as exc:
-            log.warning("the event %s was not sent: %s: %s", tag, type(exc).__name__, exc)
-            accepted = False
-        if not accepted:
-            self._suspended_until = time.monotonic() + BACKOFF_S
-        return accepted
+            # The master may restart during a command, so each event has its own connection.
+            bus = connect(self._opts, self._opts["sock_dir"], listen=False)
+            try:
+                if bus.fire_event(dict(payload), tag, timeout=TIMEOUT_MS):
+                    return True
+            finally:
+                bus.destroy()
+        except Exception as error:
+            log.warning("the event %s was not sent: %s: %s", tag, type(error).__name__, error)
+        self._suspended_until = time.monotonic() + BACKOFF_S
+        return False
 
 
 class StateEvents:
-    """Reads Salt's event bus to learn which states of running orchestrations have started.
-
-    This is used only to display progress. Call ``close`` before forking, or the child process would
-    share the connection to the bus.
-    """
+    """Learns which states of running orchestrations have started, for the progress display."""
 
     def __init__(self, opts: Mapping[str, Any]) -> None:
         self._opts = dict(opts)
-        self._bus: EventListener | None = None
-        self._is_enabled = True
-        self._last_poll = float("-inf")
-        self._started_states: dict[str, list[str]] = {}
+        self._bus: Any = None
+        self._next_poll = 0.0
+        # The states that have started, by the tag of the event that Salt fires for each.
+        self._started: dict[str, list[str]] = {}
 
     def expect(self, jid: str) -> None:
-        """Call this before starting the job, so that none of its events are missed."""
-        self._started_states.setdefault(jid, [])
+        """Call this before starting the job. Its fork must not share the connection to the bus."""
+        self._disconnect()
+        self._started[_format_tag(jid)] = []
 
     def pop_started(self, jid: str) -> list[str]:
-        """Return the job's states that have started since the last call. Never raises."""
-        if self._is_enabled and time.monotonic() - self._last_poll >= POLL_INTERVAL_S:
-            self._last_poll = time.monotonic()
+        if time.monotonic() >= self._next_poll:
+            self._next_poll = time.monotonic() + POLL_INTERVAL_S
             try:
                 self._read_events()
-            # Salt's event library raises many kinds of exceptions, and none should be fatal.
-            except Exception as exc:
-                self._is_enabled = False
-                log.warning("cannot read state events: %s: %s", type(exc).__name__, exc)
-                self.close()
-        names = self._started_states.get(jid)
-        if not names:
-            return []
-        self._started_states[jid] = []
+            except Exception as error:
+                log.warning("cannot read state events: %s: %s", type(error).__name__, error)
+                self._next_poll = float("inf")
+                self._disconnect()
+        started = self._started.get(_format_tag(jid), [])
+        names = list(started)
+        started.clear()
         return names
 
     def forget(self, jid: str) -> None:
-        self._started_states.pop(jid, None)
-        if not self._started_states:
-            self.close()
+        self._started.pop(_format_tag(jid), None)
+        if not self._started:
+            self._disconnect()
 
-    def close(self) -> None:
-        """Disconnect from the event bus. A later ``pop_started`` connects again."""
+    def _disconnect(self) -> None:
         bus, self._bus = self._bus, None
         if bus is not None:
-            try:
-                bus.close()
-            except Exception as exc:
-                log.warning("cannot close the event bus: %s: %s", type(exc).__name__, exc)
+            with suppress(Exception):
+                bus.destroy()
 
     def _read_events(self) -> None:
         if self._bus is None:
-            self._bus = EventListener(self._opts)
+            self._bus = connect(self._opts, self._opts["sock_dir"], listen=True)
         for _ in range(MAX_EVENTS_PER_POLL):
-            event = self._bus.read(TAG_PREFIX, READ_TIMEOUT_S)
+            event = self._bus.get_event(wait=READ_TIMEOUT_S, tag="salt/run/", full=True)
             if event is None:
                 return
-            jid, _, suffix = str(event["tag"]).removeprefix(TAG_PREFIX).partition("/")
-            if suffix != TAG_SUFFIX:
-                continue
-            name = parse_state_event(event.get("data"))
-            if name and jid in self._started_states:
-                self._started_states[jid].append(name)
+            name = as_mapping(event.get("data")).get("name")
+            if name and isinstance(name, str) and event["tag"] in self._started:
+                self._started[event["tag"]].append(sanitize(name))
+
+
+def _format_tag(jid: str) -> str:
+    return f"salt/run/{jid}/args"

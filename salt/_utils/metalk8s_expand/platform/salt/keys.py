@@ -9,14 +9,16 @@ from __future__ import annotations
 import errno
 import logging
 import os
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from salt.exceptions import SaltException
+
 from metalk8s_expand.platform.files import replace_file
 from metalk8s_expand.platform.salt import cache
-from metalk8s_expand.platform.salt_calls.master import KeyManager
+from metalk8s_expand.platform.salt.in_process.dispatch import bind, read_salt_release
 from metalk8s_expand.platform.sanitize import sanitize
 
 log = logging.getLogger(__name__)
@@ -36,6 +38,8 @@ HELD: cache.RecordKind = "held-keys"
 MAX_NAMES_PER_MATCH = 50
 # Salt's default for ``keys.cache_driver``.
 FILE_CACHE_DRIVER = "localfs_key"
+# Its default backend is the usual key directory. The library never runs outside such a Salt.
+FIRST_SALT_WITH_KEY_CACHE = 3008
 
 
 class Keys:
@@ -73,30 +77,16 @@ class Keys:
     def public_keys(self, minions: Iterable[str]) -> dict[str, str]:
         """Return the PEM text of each minion that has a key, preferably of an accepted one."""
         requested = set(minions)
-        if self._stores_files():
-            return self._read_each(requested)
-        held = requested & cache.list_records(self._opts, HELD)
-        return self._read_together(requested) | self._read_each(held)
-
-    def _read_each(self, minions: Iterable[str]) -> dict[str, str]:
-        return {name: key[1] for name in minions if (key := self.public_key(name))}
-
-    def _read_together(self, requested: Collection[str]) -> dict[str, str]:
-        keys = KeyManager(self._opts)
-        known = {
-            name for names in keys.list_names().values() for name in names if name in requested
-        }
-        if not known:
-            return {}
-        match: list[str] | str = sorted(known) if len(known) <= MAX_NAMES_PER_MATCH else "*"
-        by_directory = keys.read(match)
-        # The accepted keys come last and replace the others.
-        return {
-            str(name): _get_first_key(key)
-            for directory in reversed(KEY_DIRECTORIES)
-            for name, key in by_directory.get(directory, {}).items()
-            if name in known
-        }
+        stored: dict[str, str] = {}
+        if requested and not self._stores_files():
+            match = sorted(requested) if len(requested) <= MAX_NAMES_PER_MATCH else "*"
+            found = self._open_manager().key_str(match)
+            # The accepted keys come last and replace the others.
+            for directory in reversed(KEY_DIRECTORIES):
+                keys = found.get(directory, {}).items()
+                stored |= {name: _get_first_key(key) for name, key in keys if name in requested}
+            requested &= cache.list_records(self._opts, HELD)
+        return stored | {name: key[1] for name in requested if (key := self.public_key(name))}
 
     def accept(self, minion: str) -> bool:
         """Accept a minion's held or pending key, and return whether it is then accepted."""
@@ -106,7 +96,7 @@ class Keys:
         if directory == HELD and pending.strip() != key.strip():
             self.add(minion, key)
         else:
-            KeyManager(self._opts).accept(minion)
+            self._open_manager().accept(match=minion)
         is_accepted = self.is_accepted(minion)
         if is_accepted:
             self.drop_held(minion)
@@ -116,16 +106,19 @@ class Keys:
         """Move these accepted keys out of Salt's directories."""
         for minion, key in self.public_keys(minions).items():
             cache.save_record(self._opts, HELD, minion, {"key": key})
-        # This also makes Salt replace the session key that all its minions share.
-        KeyManager(self._opts).delete({ACCEPTED: list(minions)})
+        try:
+            # This also makes Salt replace the session key that all its minions share.
+            self._open_manager().delete_key(match_dict={ACCEPTED: list(minions)})
+        except SaltException as error:
+            raise OSError(errno.EIO, str(error)) from error
         if any(map(self.is_accepted, minions)):
-            # Salt ignores the error.
+            # Before 3008, Salt ignores the error.
             raise OSError(errno.EIO, f"Salt has not deleted the key from {self._opts['pki_dir']}")
 
     def delete_requests(self, minions: Sequence[str]) -> None:
         """Delete their pending and denied keys. Those never had the session key, so it stays."""
-        keys = KeyManager({**self._opts, "rotate_aes_key": False})
-        keys.delete({PENDING: list(minions), DENIED: list(minions)})
+        manager = self._open_manager(rotate_aes_key=False)
+        manager.delete_key(match_dict={PENDING: list(minions), DENIED: list(minions)})
 
     def drop_held(self, minion: str) -> None:
         cache.locate_record(self._opts, HELD, minion).unlink(missing_ok=True)
@@ -136,7 +129,9 @@ class Keys:
         The caller must have verified the key's origin, and that no other key is accepted.
         """
         log.debug("storing an accepted key for minion %s", sanitize(minion))
-        if KeyManager(self._opts).store_in_cache(minion, public_key):
+        if read_salt_release() >= FIRST_SALT_WITH_KEY_CACHE:
+            entry = {"state": "accepted", "pub": public_key}
+            self._open_manager().cache.store("keys", minion, entry)
             return
         directory = Path(self._opts["pki_dir"]) / ACCEPTED
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -145,12 +140,12 @@ class Keys:
     def delete(self, minion: str) -> bool:
         """Delete all keys of a minion, and return whether there were any."""
         had_key = self.public_key(minion) is not None
-        keys = KeyManager(self._opts)
-        listing = keys.list_names().items()
+        manager = self._open_manager()
+        listing = manager.list_keys().items()
         matches = {directory: [minion] for directory, names in listing if minion in names}
         if matches:
             log.debug("deleting the key of minion %s from %s", sanitize(minion), list(matches))
-            keys.delete(matches)
+            manager.delete_key(match_dict=matches)
         self.drop_held(minion)
         return had_key
 
@@ -160,7 +155,7 @@ class Keys:
     def _list_names(self, directory: str) -> list[str]:
         """Salt 3008 reads every key to list them, which takes over a second for thousands."""
         if not self._stores_files():
-            return list(KeyManager(self._opts).list_names().get(directory, ()))
+            return list(self._open_manager().list_keys().get(directory, ()))
         # Like Salt, treat a missing or unreadable directory as empty.
         with suppress(OSError), os.scandir(Path(str(self._opts["pki_dir"])) / directory) as files:
             return sorted(file.name for file in files if file.is_file() and file.name[0] != ".")
@@ -169,7 +164,7 @@ class Keys:
     def _read_keys(self, minion: str, directories: Iterable[str]) -> Iterator[tuple[str, str]]:
         """Files are read directly, because Salt would list all keys to find one."""
         if not self._stores_files():
-            found = KeyManager(self._opts).read(minion)
+            found = self._open_manager().key_str(minion)
             for directory in directories:
                 if minion in found.get(directory, {}):
                     yield directory, _get_first_key(found[directory][minion])
@@ -178,6 +173,11 @@ class Keys:
                 path = Path(str(self._opts["pki_dir"])) / directory / minion
                 with suppress(OSError):
                     yield directory, path.read_text(encoding="utf-8", errors="replace")
+
+    def _open_manager(self, **options: object) -> Any:
+        """Return the object behind ``salt-key``. It groups keys by directory, and matches globs."""
+        get_key = bind("salt.key.get_key", returns_instance=True)
+        return get_key({**self._opts, "output": "quiet", **options})
 
     def _stores_files(self) -> bool:
         """Return whether the master stores keys as files, which is the default in all versions."""

@@ -11,7 +11,7 @@ from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.messages import Command, Hint, Notice
 from metalk8s_expand.platform.parsing.reader import suggest
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
-from metalk8s_expand.platform.salt_calls.master import read_master_id
+from metalk8s_expand.platform.salt.in_process.dispatch import bind
 from metalk8s_expand.platform.sanitize import sanitize
 
 MASTER_SUFFIX = "_master"
@@ -37,7 +37,7 @@ def read_master_fingerprint(opts: Mapping[str, Any]) -> str:
 
 def get_configured_id(opts: Mapping[str, Any]) -> str:
     """Like ``get_pillar_id``, where ``opts["id"]`` is a minion's, as while its pillar compiles."""
-    return get_pillar_id({"id": read_master_id(str(opts.get("conf_file")))})
+    return get_pillar_id(bind("salt.config.master_config")(str(opts.get("conf_file"))))
 
 
 def get_pillar_id(opts: Mapping[str, Any]) -> str:

@@ -2,7 +2,7 @@
 
 A state's result alone is not reliable. Salt reports success for a runner that returns its failure
 as a value, as older MetalK8s runners do, and for a runner that was called with invalid arguments.
-The return values are therefore inspected too.
+The return values are therefore inspected too. Minions produce them, so no type is trusted.
 """
 
 from __future__ import annotations
@@ -10,9 +10,10 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+from itertools import dropwhile
 from signal import SIGTERM
-from typing import Any, TypedDict, cast
+from typing import Any
 
 from metalk8s_expand.platform.console.formatting import MAX_FIRST_NAMES
 from metalk8s_expand.platform.messages import (
@@ -33,11 +34,8 @@ from metalk8s_expand.platform.sanitize import sanitize
 # If a runner raises TypeError, Salt returns this text and gives no other sign of failure.
 INVALID_ARGUMENTS = "Passed invalid arguments"
 NO_RESPONSE = "it did not return (the host or its minion stopped responding), or returned False"
-# Salt's comment on a state that it skipped because a requisite failed. Before Salt 3008, nothing
-# else indicates this.
+# Before Salt 3008, only this comment shows that a state was skipped.
 REQUISITE_FAILED = "One or more requisite failed: "
-# Precedes the names of the minions in the comment of a failed state.
-FAILED_MINIONS_MARKER = "failed on minions: "
 # A warning starts with its file and line number, and is followed by the indented source line.
 PYTHON_WARNING = re.compile(r"^\S+:\d+: \w*Warning: .*\n?(?:[ \t]+\S.*\n?)?", re.MULTILINE)
 # If a program cannot start, Salt quotes its whole environment, which may have secrets.
@@ -57,26 +55,6 @@ ROUTINE_LINE = re.compile(
 TRACEBACK = "Traceback (most recent call last)"
 # Bounds the work that a minion can cause with the commands of one error.
 MAX_COMMANDS = 20
-# The key prefix of the states that add and promote an etcd member.
-ETCD_STATE_PREFIX = "metalk8s_expand_etcd_|-"
-
-# Salt's result for one state. Minions produce it, so the types of its values are not trusted.
-_RawState = TypedDict(
-    "_RawState",
-    {
-        "result": object,
-        "comment": object,
-        "changes": object,
-        "duration": object,
-        # The error of one of this project's states, as ``ErrorData``.
-        "error": object,
-        "__id__": object,
-        "__jid__": object,
-        "__run_num__": object,
-        "__state_ran__": object,
-    },
-    total=False,
-)
 
 
 @dataclass(frozen=True)
@@ -85,17 +63,14 @@ class StateOutcome:
     ok: bool
     # In seconds.
     elapsed: float
-    comment: str
     # The ID of the job that the state started, if any.
     job: str | None
     # False if the state was skipped because a requisite failed.
-    ran: bool = True
+    ran: bool
     # Why the state failed. A successful state lists the minion failures that it tolerated.
-    failures: tuple[Notice, ...] = ()
+    failures: tuple[Notice, ...]
     # The minions that failed or did not return, even if the state tolerates that.
-    failed_minions: tuple[str, ...] = ()
-    # The comment as one line that is safe to print.
-    reason: Text = ""
+    failed_minions: tuple[str, ...]
 
 
 @dataclass(frozen=True)
@@ -115,10 +90,85 @@ class Failure:
     is_silent: bool = False
 
 
-def parse_state_event(data: object) -> str:
-    """Return the sanitized name in the event that Salt fires when a state starts, or ""."""
-    name = data.get("name") if isinstance(data, Mapping) else None
-    return sanitize(name) if isinstance(name, str) else ""
+class _State:
+    """One entry in the return of an orchestration, or of a minion."""
+
+    def __init__(self, key: str, fields: Mapping[str, Any]) -> None:
+        self.has_failed = fields["result"] is False
+        if self.has_failed:
+            key, fields = hide_arguments(key, fields)
+        # The key has the form MODULE_|-ID_|-NAME_|-FUNCTION.
+        self.module, state_id, self.subject, *_ = [*key.split("_|-"), "", ""]
+        self._id = fields.get("__id__") or state_id or key
+        self.job = sanitize(fields["__jid__"]) if fields.get("__jid__") else None
+        self.position = _parse_number(fields.get("__run_num__"))
+        self.elapsed = _parse_number(fields.get("duration")) / 1000
+        self.comment = str(fields.get("comment", ""))
+        self.changes = as_mapping(fields.get("changes"))
+        # Only this project's states have one, as ``ErrorData``.
+        self.error = as_mapping(fields.get("error"))
+        self.was_skipped = self.has_failed and (
+            fields.get("__state_ran__") is False or self.comment.startswith(REQUISITE_FAILED)
+        )
+
+    @property
+    def name(self) -> str:
+        return sanitize(self._id)
+
+    @property
+    def minion_returns(self) -> Mapping[str, object]:
+        if "ret" in self.changes:
+            return as_mapping(self.changes["ret"])
+        # MetalK8s's state for functions over SSH has them among its other changes.
+        failed = re.split(r"[,\s]+", self.comment.partition("failed on minions: ")[2])
+        return {minion: self.changes[minion] for minion in failed if minion in self.changes}
+
+    def judge(self, is_node: Callable[[str], bool] = lambda minion: True) -> StateOutcome:
+        """A state has also failed if the runner that it called has returned a failure."""
+        returned = self.changes.get("return")
+        failures = _find_runner_failures(returned)
+        ok = not self.has_failed and not failures
+        if not ok and not failures and isinstance(returned, str) and returned.strip():
+            # A failed runner returns the text of its exception.
+            failures = [to_notice(summarize_return(returned))]
+        # The return of an execution function that succeeded is arbitrary output. Only False counts,
+        # which Salt substitutes for a minion that failed.
+        is_output = ok and self.module == "salt" and "out" not in self.changes
+        minions = []
+        for minion, value in self.minion_returns.items():
+            if (is_output and value is not False) or (ok and not is_node(minion)):
+                continue
+            if found := list(find_minion_failures({minion: value})):
+                failures += found
+                minions.append(sanitize(minion))
+        ran = not self.was_skipped
+        return StateOutcome(self.name, ok, self.elapsed, self.job, ran, (*failures,), (*minions,))
+
+    def explain(self) -> Text:
+        """Return the state's own reason for its failure, as one line that is safe to print."""
+        if not self.error:
+            comment = summarize_return(self.comment)
+            output = _summarize_failed_command(self.changes)
+            return f"{comment}: {output}" if output else comment
+        text = str(self.error.get("message"))
+        if self.error.get("problems"):
+            text += f": {_join_if_list(self.error['problems'])}"
+        text = summarize_return(text)
+        if self.error.get("hint"):
+            text += format_inline_hint(sanitize(self.error["hint"]))
+        if self.error.get("log"):
+            text += f"; log: {sanitize(self.error['log'])}"
+        return self._mark_commands(text)
+
+    def build_failure(self, reason: object, minion: str | None, is_silent: bool = False) -> Failure:
+        hint = self._mark_commands(sanitize(self.error["hint"])) if self.error.get("hint") else None
+        module, subject = sanitize(self.module), sanitize(self.subject)
+        return Failure(module, subject, str(reason), minion, hint, is_silent)
+
+    def _mark_commands(self, text: str) -> Hint:
+        commands = self.error.get("commands")
+        commands = commands[:MAX_COMMANDS] if isinstance(commands, list) else []
+        return load_hint(text, [sanitize(command) for command in commands])
 
 
 def parse_states(
@@ -129,9 +179,70 @@ def parse_states(
     A successful state only lists the failures of minions that are nodes. A job for all minions also
     reaches prepared hosts, which lack the pillar for it.
     """
-    raw_states = _sort_states(_unwrap(job_return))
-    states = (_parse_state(key, raw_state, is_node) for key, raw_state in raw_states)
-    return tuple(state for state in states if state.name != UNCHANGED_STATE)
+    return tuple(state.judge(is_node) for state in _list_own_states(job_return))
+
+
+def find_problems(job_return: object) -> list[Notice]:
+    """Return one message for each state that ran and failed, or ``[]`` on success.
+
+    A result without states, such as a rendering error, is a failure, and so is a nonzero exit code.
+    """
+    states = _list_own_states(job_return)
+    if not states:
+        summary = summarize_return(_join_if_list(_unwrap(job_return)))
+        return [to_notice(f"the orchestration returned no states: {summary}")]
+    problems = []
+    for state, outcome in _select_failed(states):
+        reason = join_hints(truncate_failures(outcome.failures)) or state.explain()
+        job = f" (job {state.job})" if state.job else ""
+        problems.append(to_notice(Hint(f"state {state.name!r}: ", reason, job)))
+    if not problems and (retcode := as_mapping(job_return).get("retcode")):
+        return [to_notice(f"the orchestration ended with the return code {retcode}")]
+    return problems
+
+
+def find_first_failure(job_return: object) -> Failure | None:
+    """Return the failure behind the first message of ``find_problems``, if a state failed."""
+    for state, outcome in _select_failed(_list_own_states(job_return)):
+        if nested := find_first_failure(state.changes.get("return")):
+            return nested
+        returns = state.minion_returns
+        for minion, minion_return in returns.items():
+            for failed in _list_failed_states(minion_return):
+                return failed.build_failure(failed.explain(), sanitize(minion))
+        reason = outcome.failures[0] if outcome.failures else state.explain()
+        first = next(iter(outcome.failed_minions), None)
+        return state.build_failure(reason, first, first in returns and not returns[str(first)])
+    return None
+
+
+def find_minion_failures(returns: Mapping[str, Any]) -> Iterator[Notice]:
+    """Yield a line such as ``on w-1, state 'x': REASON`` for each failure in these returns."""
+    for name, value in returns.items():
+        place = f"on {sanitize(name)}"
+        if value is False or value is None:
+            yield to_notice(f"{place}: {NO_RESPONSE}")
+        elif isinstance(value, (list, str)) and value:
+            yield to_notice(f"{place}: {summarize_return(_join_if_list(value))}")
+        elif output := _summarize_failed_command(value):
+            yield to_notice(f"{place}: {output}")
+        for state in _list_failed_states(value):
+            yield to_notice(Hint(f"{place}, state {state.name!r}: ", state.explain()))
+
+
+def find_replaced_members(job_return: object) -> list[Notice]:
+    """Return a note for each etcd member that the states replaced because it had lost its data."""
+    return [
+        label_with_node(
+            "etcd-member-replaced",
+            sanitize(minion),
+            f"the deployment removed the etcd {summarize_return(removed)}, and added a new one",
+        )
+        for state in _list_own_states(job_return)
+        for minion, minion_return in state.minion_returns.items()
+        for each in _list_states(minion_return)
+        if each.module == "metalk8s_expand_etcd" and (removed := each.changes.get("removed"))
+    ]
 
 
 def restore_ssh_output(job_return: object, read_job: Callable[[str], object]) -> None:
@@ -140,56 +251,25 @@ def restore_ssh_output(job_return: object, read_job: Callable[[str], object]) ->
     If salt-ssh fails before it applies any state, ``salt.state`` reports the same as for a minion
     that is down: https://github.com/saltstack/salt/issues/68326. Its own job has the output.
     """
-    for _, raw_state in _iterate_states(_unwrap(job_return)):
-        returns = as_mapping(raw_state.get("changes")).get("ret")
-        job = raw_state.get("__jid__")
-        if job and isinstance(returns, dict) and list(returns.values()) == [False]:
-            output = read_job(str(job))
+    for state in _list_own_states(job_return):
+        returns = state.changes.get("ret")
+        if state.job and isinstance(returns, dict) and list(returns.values()) == [False]:
+            output = read_job(state.job)
             if _summarize_failed_command(output):
                 returns.update(dict.fromkeys(returns, output))
 
 
-def find_problems(job_return: object) -> list[Notice]:
-    """Return one message for each failure in the result of an orchestration, or ``[]`` on success.
-
-    States that were skipped because a requisite failed are left out. A result without any states,
-    such as a rendering error, is a failure, and so is a nonzero return code.
-    """
-    states = parse_states(job_return)
-    if not states:
-        summary = summarize_return(_join_if_list(_unwrap(job_return)))
-        return [to_notice(f"the orchestration returned no states: {summary}")]
-    problems = []
-    for state in states:
-        if not state.ok and state.ran:
-            reason = join_hints(truncate_failures(state.failures)) or state.reason
-            job = f" (job {state.job})" if state.job else ""
-            problems.append(to_notice(Hint(f"state {state.name!r}: ", reason, f"{job}")))
-    retcode = as_mapping(job_return).get("retcode")
-    if not problems and retcode:
-        return [to_notice(f"the orchestration ended with the return code {retcode}")]
-    return problems
+def was_cut_short(state_return: object) -> bool:
+    """Return whether a job has not returned, or has only failed as a shutdown makes it fail."""
+    codes = {state.changes.get("retcode") for state in _list_failed_states(state_return)}
+    return state_return is None or (bool(codes) and codes <= {-SIGTERM, 128 + SIGTERM})
 
 
-def find_first_failure(job_return: object) -> Failure | None:
-    """Return the failure behind the first message of ``find_problems``, if a state failed."""
-    for key, raw_state in _sort_states(_unwrap(job_return)):
-        state = _parse_state(key, raw_state)
-        if state.ok or not state.ran:
-            continue
-        changes = as_mapping(raw_state.get("changes"))
-        if nested := find_first_failure(changes.get("return")):
-            return nested
-        returns = _get_minion_returns(changes, state.comment)
-        for minion, minion_return in returns.items():
-            for minion_key, minion_state in _list_failed_states(minion_return):
-                text = str(_summarize_comment(minion_state))
-                return _build_failure(minion_key, minion_state, text, sanitize(minion))
-        text = str(state.failures[0] if state.failures else state.reason)
-        first = next(iter(state.failed_minions), None)
-        is_silent = first in returns and not returns[str(first)]
-        return replace(_build_failure(key, raw_state, text, first), is_silent=is_silent)
-    return None
+def truncate_failures(failures: Sequence[Notice]) -> list[Notice]:
+    """A state may fail on every node of a large cluster, with one message for each."""
+    if len(failures) <= MAX_FIRST_NAMES:
+        return list(failures)
+    return [*failures[:MAX_FIRST_NAMES], to_notice(f"and {len(failures) - MAX_FIRST_NAMES} more")]
 
 
 def format_inline_hint(hint: Text) -> str:
@@ -197,123 +277,63 @@ def format_inline_hint(hint: Text) -> str:
     return f"; {hint!s}"
 
 
-def find_replaced_members(job_return: object) -> list[Notice]:
-    """Return a note for each etcd member that the states replaced because it had lost its data."""
-    notes: list[Notice] = []
-    for _, raw_state in _iterate_states(_unwrap(job_return)):
-        changes = as_mapping(raw_state.get("changes"))
-        for minion, minion_return in as_mapping(changes.get("ret")).items():
-            for key, minion_state in _iterate_states(minion_return):
-                removed = as_mapping(minion_state.get("changes")).get("removed")
-                if key.startswith(ETCD_STATE_PREFIX) and removed:
-                    message = (
-                        f"the deployment removed the etcd {summarize_return(removed)}, and added"
-                        " a new one"
-                    )
-                    notes.append(label_with_node("etcd-member-replaced", sanitize(minion), message))
-    return notes
-
-
-def find_minion_failures(returns: Mapping[str, Any]) -> Iterator[Notice]:
-    """Yield a line such as ``on w-1, state 'x': REASON`` for each failure in a job's results.
-
-    ``returns`` maps minion names to their results. The orchestration state that started the job may
-    tolerate failing minions, so these lines are errors only if that state failed too.
-    """
-    for name, minion_return in returns.items():
-        minion = sanitize(name)
-        if minion_return is False or minion_return is None:
-            yield to_notice(f"on {minion}: {NO_RESPONSE}")
-        elif isinstance(minion_return, (list, str)) and minion_return:
-            yield to_notice(f"on {minion}: {summarize_return(_join_if_list(minion_return))}")
-        elif output := _summarize_failed_command(minion_return):
-            yield to_notice(f"on {minion}: {output}")
-        for key, raw_state in _list_failed_states(minion_return):
-            state = sanitize(raw_state.get("__id__") or key)
-            yield to_notice(Hint(f"on {minion}, state {state!r}: ", _summarize_comment(raw_state)))
-
-
-def was_cut_short(state_return: object) -> bool:
-    """Return whether a job has not returned, or has only failed as a shutdown makes it fail."""
-    failed = [each for _, each in _list_failed_states(state_return)]
-    codes = {as_mapping(each.get("changes")).get("retcode") for each in failed}
-    return state_return is None or (bool(codes) and codes <= {-SIGTERM, 128 + SIGTERM})
-
-
-def truncate_failures(failures: Sequence[Notice]) -> list[Notice]:
-    """A state may fail on every node of a large cluster, with one message for each."""
-    truncated = list(failures[:MAX_FIRST_NAMES])
-    if len(failures) > MAX_FIRST_NAMES:
-        truncated.append(to_notice(f"and {len(failures) - MAX_FIRST_NAMES} more"))
-    return truncated
-
-
 def summarize_return(value: object) -> str:
     """Reduce the result of a Salt job, often a long error text, to one line that is safe to print.
 
-    A traceback is reduced to its exception and message. The source excerpt that Salt appends is
-    dropped, as are the warnings that newer Python versions print first. Newlines may already be
-    escaped, as they are in the results of ``Minions.run_job``.
+    Newlines may already be escaped, as they are in the results of ``Minions.run_job``.
     """
     text = PYTHON_WARNING.sub("", str(value).replace("\\n", "\n"))
     # The rules need the lines, and the markers of a key, before any are dropped or joined.
     text = redact(hide_quoted_commands(COMMAND_CONTEXT.sub("", text)))
     lines = SOURCE_EXCERPT.split(text, maxsplit=1)[0].strip().splitlines()
     lines = [line for line in lines if not ROUTINE_LINE.match(line.strip())]
-    traceback_starts = [index for index, line in enumerate(lines) if TRACEBACK in line]
-    if traceback_starts:
-        # Skip the indented frames of the last traceback. The exception follows them.
-        end = traceback_starts[-1] + 1
-        while end < len(lines) and lines[end].startswith(" "):
-            end += 1
-        lines = lines[end:] or lines[-1:]
-    words = " ".join(lines).split()
-    return sanitize(" ".join(words))
+    if starts := [index for index, line in enumerate(lines) if TRACEBACK in line]:
+        # The exception follows the indented frames of the last traceback.
+        after = lines[starts[-1] + 1 :]
+        lines = list(dropwhile(lambda line: line.startswith(" "), after)) or lines[-1:]
+    return sanitize(" ".join(" ".join(lines).split()))
 
 
 def _unwrap(job_return: object) -> object:
     """Strip the wrapper ``{"data": {MASTER_ID: ...}}`` from the states or Salt's errors."""
-    data = job_return.get("data", job_return) if isinstance(job_return, Mapping) else job_return
-    if isinstance(data, Mapping) and len(data) == 1:
-        return next(iter(data.values()))
-    return data
+    data = as_mapping(job_return).get("data", job_return)
+    return next(iter(data.values())) if isinstance(data, Mapping) and len(data) == 1 else data
 
 
-def _iterate_states(state_return: object) -> Iterator[tuple[str, _RawState]]:
-    for key, value in as_mapping(state_return).items():
-        if isinstance(value, Mapping) and "result" in value:
-            is_failed = value["result"] is False
-            name, state = hide_arguments(str(key), value) if is_failed else (str(key), value)
-            yield name, cast(_RawState, state)
+def _list_states(state_return: object) -> list[_State]:
+    entries = as_mapping(state_return).items()
+    states = [_State(str(key), value) for key, value in entries if "result" in as_mapping(value)]
+    return sorted(states, key=lambda state: state.position)
 
 
-def _sort_states(state_return: object) -> list[tuple[str, _RawState]]:
-    states = _iterate_states(state_return)
-    return sorted(states, key=lambda pair: _parse_number(pair[1].get("__run_num__")))
+def _list_own_states(job_return: object) -> list[_State]:
+    return [state for state in _list_states(_unwrap(job_return)) if state.name != UNCHANGED_STATE]
 
 
-def _list_failed_states(state_return: object) -> Iterator[tuple[str, _RawState]]:
+def _list_failed_states(minion_return: object) -> list[_State]:
     """A state that was skipped because of a requisite does not explain the failure."""
-    for key, raw_state in _sort_states(state_return):
-        if raw_state["result"] is False and not _is_requisite_failure(raw_state):
-            yield key, raw_state
+    states = _list_states(minion_return)
+    return [state for state in states if state.has_failed and not state.was_skipped]
 
 
-def _summarize_comment(raw_state: _RawState) -> Text:
-    error = as_mapping(raw_state.get("error"))
-    if not error:
-        comment = summarize_return(raw_state.get("comment", ""))
-        output = _summarize_failed_command(raw_state.get("changes"))
-        return f"{comment}: {output}" if output else comment
-    text = str(error.get("message"))
-    if error.get("problems"):
-        text += f": {_join_if_list(error['problems'])}"
-    text = summarize_return(text)
-    if error.get("hint"):
-        text += format_inline_hint(sanitize(error["hint"]))
-    if error.get("log"):
-        text += f"; log: {sanitize(error['log'])}"
-    return load_hint(text, _list_commands(error))
+def _select_failed(states: Sequence[_State]) -> Iterator[tuple[_State, StateOutcome]]:
+    for state in states:
+        if not state.was_skipped and not (outcome := state.judge()).ok:
+            yield state, outcome
+
+
+def _find_runner_failures(value: object) -> list[Notice]:
+    if isinstance(value, str) and value.lstrip().startswith(INVALID_ARGUMENTS):
+        return [to_notice(summarize_return(value.partition("\n\nUsage:")[0]))]
+    fields = as_mapping(value)
+    if isinstance(fields.get("data"), Mapping):
+        # A nested orchestration. An empty one is not a failure.
+        return find_problems(value) if fields.get("retcode") or _unwrap(value) else []
+    if fields.get("retcode") or fields.get("result") is False:
+        reason = fields.get("error") or fields.get("errors") or fields.get("comment") or value
+        summary = summarize_return(_join_if_list(reason))
+        return [to_notice(f"the runner returned a failure: {summary}")]
+    return []
 
 
 def _summarize_failed_command(result: object) -> str:
@@ -323,103 +343,6 @@ def _summarize_failed_command(result: object) -> str:
         return ""
     streams = [summarize_return(fields.get(key) or "") for key in ("stderr", "stdout")]
     return "; ".join([*filter(None, streams), f"exit code {sanitize(fields['retcode'])}"])
-
-
-def _list_commands(error: Mapping[str, object]) -> list[str]:
-    """Return the commands that a state's error suggests. A minion can return any type."""
-    commands = error.get("commands")
-    if not isinstance(commands, list):
-        return []
-    return [sanitize(command) for command in commands[:MAX_COMMANDS]]
-
-
-def _build_failure(key: str, raw_state: _RawState, text: str, minion: str | None) -> Failure:
-    # The key has the form MODULE_|-ID_|-NAME_|-FUNCTION.
-    key_parts = key.split("_|-")
-    error = as_mapping(raw_state.get("error"))
-    subject = sanitize(key_parts[2]) if len(key_parts) > 2 else ""
-    hint = load_hint(sanitize(error["hint"]), _list_commands(error)) if error.get("hint") else None
-    return Failure(sanitize(key_parts[0]), subject, text, minion, hint)
-
-
-def _parse_state(
-    key: str, raw_state: _RawState, is_node: Callable[[str], bool] = lambda minion: True
-) -> StateOutcome:
-    """A state has also failed if the runner that it called has returned a failure."""
-    # The key has the form MODULE_|-ID_|-NAME_|-FUNCTION.
-    key_parts = key.split("_|-")
-    default_name = key_parts[1] if len(key_parts) > 1 else key
-    changes = as_mapping(raw_state.get("changes"))
-    comment = str(raw_state.get("comment", ""))
-    runner_return = changes.get("return")
-    runner_failures = _find_runner_failures(runner_return)
-    minion_returns = _get_minion_returns(changes, comment)
-
-    ok = raw_state["result"] is not False and not runner_failures
-    if ok:
-        # The return value of an execution function is arbitrary output, and must not be parsed for
-        # failures. Only False counts, which Salt substitutes for a minion that failed.
-        if key_parts[0] == "salt" and "out" not in changes:
-            minion_returns = {
-                minion: value for minion, value in minion_returns.items() if value is False
-            }
-    elif not runner_failures and isinstance(runner_return, str) and runner_return.strip():
-        # A failed runner returns the text of its exception.
-        runner_failures = [to_notice(summarize_return(runner_return))]
-
-    failed_returns = {
-        minion: value
-        for minion, value in minion_returns.items()
-        if any(find_minion_failures({minion: value})) and (not ok or is_node(minion))
-    }
-    return StateOutcome(
-        name=sanitize(raw_state.get("__id__") or default_name),
-        ok=ok,
-        elapsed=_parse_number(raw_state.get("duration")) / 1000,
-        comment=comment,
-        job=sanitize(raw_state["__jid__"]) if raw_state.get("__jid__") else None,
-        ran=not _is_requisite_failure(raw_state),
-        failures=(*runner_failures, *find_minion_failures(failed_returns)),
-        failed_minions=tuple(map(sanitize, failed_returns)),
-        reason="" if ok else _summarize_comment(raw_state),
-    )
-
-
-def _get_minion_returns(changes: Mapping[str, object], comment: str) -> Mapping[str, object]:
-    """Extract what each minion returned from the ``changes`` of an orchestration state.
-
-    Salt's own states put the results under ``ret``. MetalK8s's state for running functions over SSH
-    puts them directly in ``changes``; for that state, only the minions that ``comment`` names as
-    failed are returned.
-    """
-    if "ret" in changes:
-        return as_mapping(changes["ret"])
-    failed_minions = re.split(r"[,\s]+", comment.partition(FAILED_MINIONS_MARKER)[2])
-    return {minion: changes[minion] for minion in failed_minions if minion in changes}
-
-
-def _find_runner_failures(value: object) -> list[Notice]:
-    """Return the failures in a runner's return value, regardless of the state's result."""
-    if isinstance(value, str) and value.lstrip().startswith(INVALID_ARGUMENTS):
-        return [to_notice(summarize_return(value.partition("\n\nUsage:")[0]))]
-    if not isinstance(value, Mapping):
-        return []
-    if isinstance(value.get("data"), Mapping):
-        # A nested orchestration. An empty one is not a failure.
-        return find_problems(value) if value.get("retcode") or _unwrap(value) else []
-    if value.get("retcode") or value.get("result") is False:
-        reason = value.get("error") or value.get("errors") or value.get("comment") or value
-        return [
-            to_notice(f"the runner returned a failure: {summarize_return(_join_if_list(reason))}")
-        ]
-    return []
-
-
-def _is_requisite_failure(raw_state: _RawState) -> bool:
-    return raw_state["result"] is False and (
-        raw_state.get("__state_ran__") is False
-        or str(raw_state.get("comment", "")).startswith(REQUISITE_FAILED)
-    )
 
 
 def _parse_number(value: object) -> float:
@@ -433,5 +356,5 @@ def _parse_number(value: object) -> float:
 
 def _join_if_list(value: object) -> object:
     if value and isinstance(value, (list, tuple)):
-        return "; ".join(summarize_return(element) for element in value)
+        return "; ".join(map(summarize_return, value))
     return value

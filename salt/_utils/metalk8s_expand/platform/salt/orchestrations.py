@@ -4,39 +4,45 @@ from __future__ import annotations
 
 import logging
 import time
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.platform.child_process import ensure_can_fork
-from metalk8s_expand.platform.salt import (
-    generated_sls,
-    no_op_states,
-    orchestration_result,
-    presence,
-    running_jobs,
-)
+from metalk8s_expand.platform.salt import generated_sls, no_op_states, presence, running_jobs
 from metalk8s_expand.platform.salt.event_bus import StateEvents
+from metalk8s_expand.platform.salt.in_process.dispatch import bind
+from metalk8s_expand.platform.salt.in_process.runners import JobCache, RunnerJob
+from metalk8s_expand.platform.salt.orchestration_result import restore_ssh_output
 from metalk8s_expand.platform.salt.pillar_overlay import PillarOverlay
 from metalk8s_expand.platform.salt.salt_ssh import ROSTER_SLS, ROSTER_SOURCE
 from metalk8s_expand.platform.salt.saltenv import clear_inherited_pillarenv
-from metalk8s_expand.platform.salt_calls.runners import JobCache, RunnerJob, generate_job_id
 from metalk8s_expand.platform.sanitize import sanitize
 
 log = logging.getLogger(__name__)
 
-
-# The minimum interval between two reads of a job's result from the job cache.
 RESULT_POLL_INTERVAL_S = 0.4
 PROCESS_SCAN_INTERVAL_S = 3.0
-# A job counts as dead once its process has been missing for this long without a result.
+# The result of a job whose process has ended may still be on its way to the job cache.
 DEAD_JOB_GRACE_S = 15.0
 # Salt checks whether these directories exist and then creates them, so concurrent jobs can race
 # and fail. We create them first, with these modes. As of Salt 3008.3, see for example
 # ``get_accumulator_dir`` in salt/state.py.
 SHARED_CACHE_DIRECTORIES = {"accumulator": 0o777, "proc": 0o777, "context": 0o700}
+
+
+@dataclass
+class _Job:
+    # Only set while we watch for its exit.
+    process: RunnerJob | None = None
+    polled_at: float = 0.0
+    # When its process was last known to exist.
+    seen_at: float = float("inf")
+    result: Any = None
 
 
 class Orchestrations:
@@ -52,16 +58,12 @@ class Orchestrations:
         self._opts = clear_inherited_pillarenv(opts)
         self._opts.update(job_cache=True, ext_job_cache="", pillar_cache=False)
         self._overlay = PillarOverlay(opts, declared)
-        self._last_polled: dict[str, float] = {}
-        self._results: dict[str, Any] = {}
-        self._last_seen: dict[str, float] = {}
-        # The jobs whose processes are watched for their exit.
-        self._watched: dict[str, RunnerJob] = {}
-        self._last_scan = 0.0
         self._events = StateEvents(opts)
+        self._jobs: defaultdict[str, _Job] = defaultdict(_Job)
+        self._scanned_at = 0.0
 
     def generate_job_id(self) -> str:
-        return generate_job_id(self._opts)
+        return str(bind("salt.utils.jid.gen_jid")(self._opts))
 
     def start(
         self,
@@ -76,45 +78,35 @@ class Orchestrations:
         for name, mode in SHARED_CACHE_DIRECTORIES.items():
             # If the job needs a directory that cannot be created, it will report that itself.
             with suppress(OSError):
-                (Path(str(self._opts["cachedir"])) / name).mkdir(mode)
-        self._events.close()
+                Path(self._opts["cachedir"], name).mkdir(mode)
         self._events.expect(jid)
         orchestrate = pillar.get("orchestrate") or {}
-        node = str(orchestrate.get("node_name", ""))
-        options = {**self._opts, **self._overlay.options(node)}
-        job_pillar = dict(pillar)
         mods = [ROSTER_SLS, sls]
         generated_sls.store(self._opts, ROSTER_SLS, ROSTER_SOURCE)
         if no_ops or no_op_states.OVERRIDES_KEY in orchestrate:
             mods = [ROSTER_SLS, presence.SLS, sls, no_op_states.SLS]
             generated_sls.store(self._opts, presence.SLS, presence.SOURCE)
             generated_sls.store(self._opts, no_op_states.SLS, no_op_states.SOURCE)
-            job_pillar[no_op_states.PILLAR_KEY] = list(no_ops)
-        options.update(generated_sls.build_options(self._opts, saltenv))
-        keywords = {"saltenv": saltenv, "pillar": job_pillar, "orchestration_jid": jid}
-        job = RunnerJob(options, jid, "state.orchestrate", {"arg": [mods], "kwarg": keywords})
-        place = f"{sanitize(saltenv)}, node {sanitize(node) or 'none'}"
-        log.debug("Salt: started job %s: %s in %s", jid, sls, place)
+            pillar = {**pillar, no_op_states.PILLAR_KEY: list(no_ops)}
+        node = str(orchestrate.get("node_name", ""))
+        options = self._opts | self._overlay.options(node)
+        options |= generated_sls.build_options(self._opts, saltenv)
+        keywords = {"saltenv": saltenv, "pillar": dict(pillar), "orchestration_jid": jid}
+        process = RunnerJob(options, jid, "state.orchestrate", {"arg": [mods], "kwarg": keywords})
+        log.debug("Salt: started job %s: %s", jid, sanitize(f"{sls} in {saltenv}, node {node}"))
         # A process that Salt has spawned instead of forked cannot be watched.
-        if not job.has_exited():
-            self._watched[jid] = job
-        self._last_polled[jid] = time.monotonic()
+        self._jobs[jid] = _Job(None if process.has_exited() else process, time.monotonic())
 
     def result(self, jid: str) -> Any:
-        """Return the job's result, or None while it is running.
-
-        This reads the job cache, because a return event can be lost.
-        """
-        is_due = time.monotonic() - self._last_polled.get(jid, 0.0) > RESULT_POLL_INTERVAL_S
-        if is_due and jid not in self._results:
-            self._last_polled[jid] = time.monotonic()
-            cached = self._read_job_cache(jid)
-            if cached is not None:
+        """Return the job's result, or None. It comes from the job cache: an event can be lost."""
+        job = self._jobs[jid]
+        if job.result is None and time.monotonic() - job.polled_at > RESULT_POLL_INTERVAL_S:
+            job.polled_at = time.monotonic()
+            if (result := self._read_job_cache(jid)) is not None:
                 log.debug("Salt: job %s has returned", jid)
-                orchestration_result.restore_ssh_output(cached, self._read_job_cache)
-                self._results[jid] = cached
-                self._watched.pop(jid, None)
-        return self._results.get(jid)
+                restore_ssh_output(result, self._read_job_cache)
+                job.result, job.process = result, None
+        return job.result
 
     def pop_started_states(self, jid: str) -> list[str]:
         return self._events.pop_started(jid)
@@ -123,41 +115,33 @@ class Orchestrations:
         self._events.forget(jid)
 
     def is_running(self, jid: str) -> bool:
-        return jid not in self._results and any(
+        return self._jobs[jid].result is None and any(
             runner.runs_job(jid) for runner in running_jobs.list_runners(self._opts)
         )
 
     def is_dead(self, jid: str) -> bool:
-        """Return whether the job's process has disappeared without leaving a result.
-
-        Call this repeatedly. It returns True only after the process has been missing for
-        ``DEAD_JOB_GRACE_S``, because the result may still be on its way to the job cache.
-        """
+        """Return whether the job's process has disappeared without a result. Call it repeatedly."""
         now = time.monotonic()
-        if now - self._last_scan > PROCESS_SCAN_INTERVAL_S:
-            self._last_scan = now
-            running = running_jobs.list_runners(self._opts)
-            for job in self._last_polled:
-                if any(runner.runs_job(job) for runner in running):
-                    self._last_seen[job] = now
-        if jid in self._watched and self._watched[jid].has_exited():
-            # The process may have exited before any scan saw it.
+        if now - self._scanned_at > PROCESS_SCAN_INTERVAL_S:
+            self._scanned_at = now
+            runners = running_jobs.list_runners(self._opts)
+            for each in self._jobs:
+                if any(runner.runs_job(each) for runner in runners):
+                    self._jobs[each].seen_at = now
+        job = self._jobs[jid]
+        if job.process is not None and job.process.has_exited():
             log.debug("Salt: the process of job %s has exited", jid)
-            self._watched.pop(jid).close()
-            self._last_seen.setdefault(jid, now)
-        is_gone = now - self._last_seen.get(jid, now) > DEAD_JOB_GRACE_S
-        return is_gone and self._read_job_cache(jid) is None
+            # It may have exited before any scan saw it.
+            job.process, job.seen_at = None, min(job.seen_at, now)
+        return now - job.seen_at > DEAD_JOB_GRACE_S and self._read_job_cache(jid) is None
 
     @cached_property
     def _job_cache(self) -> JobCache:
         return JobCache(dict(self._opts))
 
     def _read_job_cache(self, jid: str) -> Any:
-        for value in self._job_cache.read_returns(jid).values():
-            # The job cache and the runner client each wrap the result in a "return" key.
-            return _unwrap_return(_unwrap_return(value))
-        return None
-
-
-def _unwrap_return(value: object) -> object:
-    return value.get("return", value) if isinstance(value, dict) else value
+        value = next(iter(self._job_cache.read_returns(jid).values()), None)
+        # The job cache and the runner client each wrap the result in a "return" key.
+        for _ in range(2):
+            value = value.get("return", value) if isinstance(value, dict) else value
+        return value

@@ -14,9 +14,9 @@ from metalk8s_expand.pillar_guard import isolation
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
 from metalk8s_expand.platform.messages import Notice, to_notice
 from metalk8s_expand.platform.parsing.schema import as_mapping
+from metalk8s_expand.platform.salt.in_process.rendering import render_pillar
 from metalk8s_expand.platform.salt.master import get_pillar_id
 from metalk8s_expand.platform.salt.pillar_errors import UNICODE_SPACE, explain_error, find_mistakes
-from metalk8s_expand.platform.salt_calls.rendering import render_pillar
 
 log = logging.getLogger(__name__)
 

@@ -5,16 +5,16 @@ from __future__ import annotations
 import copy
 import json
 import logging
+import re
 import threading
+import uuid
 from collections.abc import Mapping, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.platform.salt_calls.ssh import (
-    build_archives,
-    generate_key,
-    list_thin_directories,
-)
+from metalk8s_expand.platform.salt.in_process.dispatch import bind
+from metalk8s_expand.platform.salt.in_process.ssh import build_archives
 from metalk8s_expand.platform.ssh.process import run_program
 
 log = logging.getLogger(__name__)
@@ -43,9 +43,7 @@ def run():
     return {{}}
 """
 
-# The directories of salt-ssh on a host, by SSH user.
-_thin_directories: dict[str, list[str]] = {}
-_thin_directories_lock = threading.Lock()
+_lookup_lock = threading.Lock()
 
 
 class SaltSsh:
@@ -87,19 +85,23 @@ class SaltSsh:
         ensure_roster_file(ssh_opts)
         key = Path(ssh_opts.get("ssh_priv") or Path(ssh_opts["pki_dir"]) / "ssh" / "salt-ssh.rsa")
         if not key.is_file():
-            generate_key(str(key))
+            bind("salt.client.ssh.shell.gen_key")(str(key))
         build_archives(ssh_opts)
 
     def list_thin_directories(self, user: str) -> list[str]:
-        """Return where the thin may be unpacked on a host after a login as ``user``.
+        """Return where the thin may be unpacked on a host after a login as ``user``."""
+        with _lookup_lock:
+            return _list_thin_directories(user)
 
-        Salt is asked once for all hosts: it looks up the master's name, which is slow if DNS is
-        down.
-        """
-        with _thin_directories_lock:
-            if user not in _thin_directories:
-                _thin_directories[user] = list_thin_directories(user)
-            return _thin_directories[user]
+
+@cache
+def _list_thin_directories(user: str) -> list[str]:
+    """Looking up the master's name is slow if DNS is down, so all hosts share the result."""
+    master_name = bind("salt.utils.network.get_fqhostname")()
+    master_hash = uuid.uuid3(uuid.NAMESPACE_DNS, master_name).hex[:6]
+    # Only newer releases of Salt replace special characters in the user's name.
+    spellings = {user, re.sub(r"[^\w.@-]", "_", user, flags=re.ASCII)}
+    return [f"/var/tmp/.{spelling}_{master_hash}_salt" for spelling in sorted(spellings)]
 
 
 def ensure_roster_file(opts: Mapping[str, Any]) -> None:

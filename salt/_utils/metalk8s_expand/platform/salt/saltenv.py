@@ -13,9 +13,9 @@ SlsLookup = Callable[[str, str], bool]
 
 PREFIX = "metalk8s-"
 # Every deployment has this one.
-ORCHESTRATION = "metalk8s.orchestrate.deploy_node"
+DEPLOY_NODE_SLS = "metalk8s.orchestrate.deploy_node"
 # This one installs software on a host that has no Node yet. For MetalK8s, a run generates it.
-PREPARATION = "metalk8s.orchestrate.prepare_node"
+PREPARE_NODE_SLS = "metalk8s.orchestrate.prepare_node"
 
 
 def format_saltenv(version: str) -> str:

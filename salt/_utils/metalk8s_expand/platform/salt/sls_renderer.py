@@ -1,44 +1,31 @@
-"""Render an orchestration without running it."""
+"""Render an orchestration without running it, with the pillar that ``state.orchestrate`` uses.
+
+This starts no job, because ``state.orchestrate_show_sls`` would put pillar data in the job cache.
+"""
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from typing import Any
 
 from metalk8s_expand.platform.errors import DeployError, StoppedError, UnreachableError
+from metalk8s_expand.platform.salt.in_process.rendering import StateRenderer
 from metalk8s_expand.platform.salt.orchestration_result import summarize_return
 from metalk8s_expand.platform.salt.saltenv import clear_inherited_pillarenv
-from metalk8s_expand.platform.salt_calls.rendering import StateRenderer
-
-log = logging.getLogger(__name__)
 
 
 class SlsRenderer:
-    """Renders the orchestrations of one saltenv with the pillar that ``state.orchestrate`` uses.
-
-    Rendering happens in this process because the result may contain pillar data. With
-    ``state.orchestrate_show_sls``, that data would end up in the job cache.
-    """
-
-    def __init__(self, renderer: StateRenderer, saltenv: str) -> None:
+    def __init__(self, renderer: StateRenderer) -> None:
         self._renderer = renderer
-        self._saltenv = saltenv
-
-    def update_pillar(self, pillar: Mapping[str, Any]) -> None:
-        """Merge ``pillar`` into the compiled one, which is much faster than a new renderer."""
-        self._renderer.update_pillar(dict(pillar))
+        self.update_pillar = renderer.update_pillar
 
     def render(self, sls: str, runner_results: Mapping[str, object]) -> dict[str, Any]:
         """Return the states of an orchestration by ID. Raises DeployError if rendering fails.
 
-        If the SLS calls ``saltutil.runner`` from Jinja, no runner is executed. The call returns the
-        value that ``runner_results`` has for that runner function, or fails if there is none. The
-        real runners would wait for every minion, and do not know about nodes that are not deployed
-        yet.
+        A template that calls ``saltutil.runner`` gets the value in ``runner_results``, or fails.
+        The real runners would wait for every minion, and do not know the nodes to be deployed.
         """
-        log.debug("Salt: rendering %s in %s", sls, self._saltenv)
         states, errors = self._renderer.render(sls, runner_results)
         if errors:
             raise DeployError(
@@ -64,7 +51,7 @@ def open_renderer(
                     f"the master's pillar is incomplete: {summarize_return(errors[0])}",
                     code="pillar-incomplete",
                 )
-            yield SlsRenderer(renderer, saltenv)
+            yield SlsRenderer(renderer)
     except (DeployError, StoppedError, UnreachableError):
         raise
     # Salt passes on whatever a template, a module or an external pillar raises.

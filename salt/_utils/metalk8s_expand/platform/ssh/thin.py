@@ -13,8 +13,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import cache
 
-from metalk8s_expand.platform.salt_calls.master import get_python_version
-from metalk8s_expand.platform.salt_calls.ssh import list_thin_requirements
+from metalk8s_expand.platform.salt.in_process.master import get_python_version
+from metalk8s_expand.platform.salt.in_process.ssh import list_thin_requirements
 
 Version = tuple[int, ...]
 

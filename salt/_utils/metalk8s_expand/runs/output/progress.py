@@ -26,7 +26,7 @@ from metalk8s_expand.platform.clock import Clock, collect_problems
 from metalk8s_expand.platform.console.formatting import format_duration
 from metalk8s_expand.platform.console.salt_output import adapt_text
 from metalk8s_expand.platform.messages import Message, Notice
-from metalk8s_expand.platform.salt_calls.terminal import is_salt_run
+from metalk8s_expand.platform.salt.in_process.terminal import is_salt_run
 from metalk8s_expand.platform.sanitize import escape_control_chars, sanitize
 from metalk8s_expand.runs.locking.holder import format_run_id
 from metalk8s_expand.runs.output.events import Event, StepState, build_step_event

@@ -44,7 +44,7 @@ def minions() -> Iterator[FakeMinions]:
     fake = FakeMinions(every=lambda name: WORKED)
 
     trees = (
-        (THEIRS, saltenv.ORCHESTRATION), (OURS, saltenv.ORCHESTRATION), (OURS, detection.RENEWAL)
+        (THEIRS, saltenv.DEPLOY_NODE_SLS), (OURS, saltenv.DEPLOY_NODE_SLS), (OURS, detection.RENEWAL)
     )  # fmt: skip
     files = mock.Mock(**{"has_sls.side_effect": lambda sls, env: (env, sls) in trees})
     files.saltenvs.return_value = [THEIRS, OURS]

@@ -40,7 +40,7 @@ from metalk8s_expand.platform.errors import (
 )
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH
 from metalk8s_expand.platform.messages import Command
-from metalk8s_expand.platform.salt.saltenv import PREPARATION
+from metalk8s_expand.platform.salt.saltenv import PREPARE_NODE_SLS
 from metalk8s_expand.runs.context import RunContext
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster
@@ -725,7 +725,7 @@ class TestPreparation:
     def test_control_plane_is_prepared_first(self, setting: Any) -> None:
         scenario = setting(node("w-1"), node("w-2"), member("cp-1"), member("cp-2"), max_parallel=1)
         scenario.prepare_all()
-        assert [name for sls, name in scenario.jobs.pillars if sls == PREPARATION] == [
+        assert [name for sls, name in scenario.jobs.pillars if sls == PREPARE_NODE_SLS] == [
             "cp-1", "cp-2", "w-1", "w-2",
         ]  # fmt: skip
 
@@ -781,7 +781,7 @@ class TestPreparation:
             "w-1": {"node_name": "w-1", "epoch": 41, "prepared": True},
             "w-2": {"node_name": "w-2", "epoch": 41, "skip_draining": True},
         }
-        assert scenario.jobs.pillars[PREPARATION, "w-1"] == {"node_name": "w-1", "epoch": 41}
+        assert scenario.jobs.pillars[PREPARE_NODE_SLS, "w-1"] == {"node_name": "w-1", "epoch": 41}
 
     def test_mixed_trees_share_one_order_of_members(self, setting: Any) -> None:
         scenario = setting(member("cp-1"), member("cp-2"), member("cp-3"))

@@ -198,4 +198,6 @@ def test_job_that_has_waited_for_the_master_starts_only_if_the_run_goes_on(site,
     )
 
     with mock.patch.object(slow_master, "math", mock.Mock(inf=1)):
-        assert (site.expand()["retcode"], len(site.deployments)) == (retcode, 1)
+        waiting = site.expand()["nodes"][-1]
+
+    assert (waiting["error"]["retcode"], len(site.deployments)) == (retcode, 1)

@@ -13,7 +13,10 @@ import pytest
 import urllib3
 
 from metalk8s_expand.platform.console.salt_output import RESOURCE_WARNINGS, hide_resource_warnings
-from metalk8s_expand.platform.salt_calls.terminal import hide_logs_from_terminal, hide_routine_logs
+from metalk8s_expand.platform.salt.in_process.terminal import (
+    hide_logs_from_terminal,
+    hide_routine_logs,
+)
 
 SALT_RUN = {"__cli": "salt-run"}
 log = logging.getLogger("metalk8s_expand.test")

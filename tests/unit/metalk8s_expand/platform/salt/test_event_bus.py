@@ -20,7 +20,8 @@ OPTS = {"sock_dir": "/run/salt"}
 def fire() -> Iterator[mock.Mock]:
     """Return what Salt's event client does with an event."""
     with mock.patch("salt.utils.event.get_master_event") as connect:
-        yield connect.return_value.__enter__.return_value.fire_event
+        yield connect.return_value.fire_event
+    assert connect.return_value.destroy.call_count == connect.call_count
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,9 @@ import mock
 import pytest
 import salt.payload
 import salt.runner
+import salt.utils.master
 
-from metalk8s_expand.platform.salt_calls import runners
+from metalk8s_expand.platform.salt.in_process import runners
 
 JID = "20260101000000000000"
 
@@ -37,7 +38,7 @@ def run_job(cachedir, serialize):
             salt.payload, "Serial", return_value=mock.Mock(dumps=serialize), create=True
         ),
     ):
-        runners.RunnerJob(opts, JID, "state.orchestrate", {"arg": ["example"]}).close()
+        runners.RunnerJob(opts, JID, "state.orchestrate", {"arg": ["example"]})
     return files_during_job
 
 
@@ -47,7 +48,7 @@ def list_files(directory):
 
 def test_listing_jobs_does_not_kill_a_job_that_is_starting(tmp_path):
     def list_jobs_and_serialize(job):
-        runners.list_job_files({"cachedir": str(tmp_path)})
+        salt.utils.master.get_running_jobs({"cachedir": str(tmp_path)})
         return salt.payload.dumps(job)
 
     assert run_job(tmp_path, list_jobs_and_serialize) == [JID]

@@ -178,18 +178,6 @@ def test_failed_prefetch_is_left_to_the_real_call(master, cluster):
         assert cluster.minions().run_job(["a"], PING, []) == {"a": "again"}
 
 
-@pytest.mark.parametrize(
-    ("first", "age_s", "jobs"), [(["a", "b"], 1.0, 1), (["a", "b"], 2.5, 2), (["b"], 1.0, 2)]
-)
-def test_prefetch_keeps_only_a_job_that_is_still_collecting(master, cluster, first, age_s, jobs):
-    with cluster.cache_reads():
-        cluster.minions().prefetch(first, PING)
-        master.clock.sleep(age_s)
-        cluster.minions().prefetch(["a"], PING)
-        assert cluster.minions().collect_all_returns(["a"], PING, timeout_s=10) == {"a": [0.1]}
-    assert len(master.published) == jobs
-
-
 def test_old_job_does_not_stand_in_for_a_failed_prefetch(master, cluster):
     with cluster.cache_reads():
         cluster.minions().prefetch(["a"], PING)

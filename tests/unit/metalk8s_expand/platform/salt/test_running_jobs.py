@@ -27,6 +27,11 @@ def write_job_file(cache: Path, pid: int, fun: str, *arguments: Any) -> None:
     (cache / "proc" / "20260101").write_bytes(salt.payload.dumps(content))
 
 
+def list_fake_runners(root: Path) -> list[RunnerProcess]:
+    with mock.patch.object(running_jobs, "PROC", root / "proc"):
+        return running_jobs.list_runners({"cachedir": str(root)})
+
+
 FORK = "ProcessFunc(AsyncClientMixin._proc_function, fun={} jid={})"
 
 
@@ -52,7 +57,7 @@ def test_runner_that_master_has_forked_for_its_api(
     (tmp_path / "proc" / "7700000" / "cmdline").write_bytes(
         f"/opt/saltstack/salt/bin/python3.10 {title}\0\0".encode()
     )
-    runners = running_jobs.list_runners({"cachedir": str(tmp_path)}, str(tmp_path / "proc"))
+    runners = list_fake_runners(tmp_path)
     assert runners == ([] if words is None else [RunnerProcess(words, 7700000, job)])
 
 
@@ -63,7 +68,7 @@ def test_runner_that_master_has_forked_for_its_api(
 def test_installer_and_library_see_same_runners(tmp_path: Path, line: str, function: str) -> None:
     (tmp_path / "proc" / "7700000").mkdir(parents=True)
     (tmp_path / "proc" / "7700000" / "cmdline").write_text(line)
-    runners = running_jobs.list_runners({"cachedir": str(tmp_path)}, str(tmp_path / "proc"))
+    runners = list_fake_runners(tmp_path)
     functions = [word.removeprefix("fun=") for runner in runners for word in runner.command]
     assert (function in functions) if function else not runners
 
@@ -74,7 +79,7 @@ def test_job_with_several_processes_is_one_runner(tmp_path: Path) -> None:
         (tmp_path / "proc" / str(pid)).mkdir(parents=True)
         title = f"/usr/bin/salt-run metalk8s_expand.expand {fork}{more}"
         (tmp_path / "proc" / str(pid) / "cmdline").write_text(title)
-    [runner] = running_jobs.list_runners({"cachedir": str(tmp_path)}, str(tmp_path / "proc"))
+    [runner] = list_fake_runners(tmp_path)
     assert (runner.pid, runner.job) == (7700000, "42")
 
 
@@ -94,7 +99,7 @@ def test_processes_that_end_during_listing_are_ignored(tmp_path: Path) -> None:
     (tmp_path / "proc" / "123" / "cmdline").symlink_to("gone")
     (tmp_path / "proc" / "124").mkdir()
     (tmp_path / "proc" / "124" / "cmdline").write_bytes(b"")
-    assert running_jobs.list_runners({"cachedir": str(tmp_path)}, str(tmp_path / "proc")) == []
+    assert list_fake_runners(tmp_path) == []
 
 
 def test_runner_matches_its_job() -> None:

@@ -15,12 +15,8 @@ import salt.config
 import salt.exceptions
 
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.salt.keys import (
-    KEY_DIRECTORIES,
-    MAX_NAMES_PER_MATCH,
-    Keys,
-    _get_first_key,
-)
+from metalk8s_expand.platform.salt import cache
+from metalk8s_expand.platform.salt.keys import KEY_DIRECTORIES, Keys
 from metalk8s_expand.platform.salt.master import read_master_key
 from metalk8s_expand.platform.salt.minions import Minions
 from tests.timing import GENEROUS_S
@@ -64,13 +60,6 @@ class TestKeys:
         put(opts, "minions", "a")
         assert "minions\n" in Keys(opts).public_keys(["a"])["a"]
 
-    @pytest.mark.parametrize("count", [1, MAX_NAMES_PER_MATCH, MAX_NAMES_PER_MATCH + 1])
-    def test_few_or_many_keys_are_read(self, opts: Options, count: int) -> None:
-        names = [f"a{number}" for number in range(count)]
-        put(opts, "minions", *names, "another")
-        put(opts, "minions_pre", "a-new-one")
-        assert sorted(Keys(opts).public_keys(names)) == sorted(names)
-
     @pytest.mark.heavy
     def test_every_key_of_one_exact_name_is_deleted(self, opts: Options) -> None:
         Path(opts["cachedir"]).mkdir()
@@ -82,9 +71,23 @@ class TestKeys:
         assert not Keys(opts).delete("a*")
         assert sorted(Keys(opts).public_keys(["a", "a-2"])) == ["a-2"]
 
-    def test_first_of_several_denied_keys_is_returned(self) -> None:
-        assert _get_first_key(["one", "two"]) == "one"
-        assert _get_first_key("one") == "one"
+    def test_keys_in_another_backend_are_read_by_salt(self, opts: Options) -> None:
+        stored = {
+            "minions": {"a": "accepted", "other": "accepted"},
+            "minions_pre": {"b": "pending", "c": "pending"},
+            "minions_denied": {"a": ["denied"], "d": ["first", "second"]},
+        }
+        keys = Keys({**opts, "keys.cache_driver": "redis"})
+        cache.save_record(opts, "held-keys", "c", {"key": "held"})
+        with mock.patch("salt.key.get_key") as get_key:
+            get_key.return_value.key_str.return_value = stored
+            assert keys.public_keys("abcde") == {
+                "a": "accepted",
+                "b": "pending",
+                "c": "held",
+                "d": "first",
+            }
+            assert keys.public_key("d") == ("minions_denied", "first")
 
     def test_missing_key_is_not_returned(self, opts: Options) -> None:
         assert Keys(opts).public_keys(["a"]) == {}
@@ -176,6 +179,22 @@ class TestAsk:
             assert Minions(opts).run_job(["c", "b", "a"], "test.it", [[1, 2], 3]) == client.answer
             assert client.jobs == [(["b", "a"], "test.it", [[1, 2], 3], "list")]
             assert given == [opts["conf_file"]]
+
+    def test_retry_does_not_repeat_the_job_of_a_minion_that_has_returned(
+        self, opts: Options
+    ) -> None:
+        def time_out() -> Iterator[Any]:
+            client.answer = {"b": 2}
+            yield None
+            raise salt.exceptions.SaltClientError("Salt request timed out")
+
+        client = Client({"a": 1})
+        client.more = time_out()
+        put(opts, "minions", "a", "b")
+        with mock.patch("salt.client.get_local_client", return_value=client):
+            returns = Minions(opts, retries=mock.Mock()).run_job(["a", "b"], "test.it", [])
+        assert returns == {"a": 1, "b": 2}
+        assert [job[0] for job in client.jobs] == [["a", "b"], ["b"]]
 
     def test_minion_whose_job_hangs_is_not_waited_for(self, opts: Options) -> None:
         client = Client({"a": True})

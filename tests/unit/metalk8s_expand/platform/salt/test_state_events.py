@@ -106,8 +106,12 @@ def test_connection_is_open_only_while_jobs_run(bus: Bus, events: StateEvents) -
     assert bus.closed == 0
     events.forget("other")
     assert bus.closed == 1
-    events.close()
-    assert bus.closed == 1
+
+
+def test_job_does_not_inherit_the_connection(bus: Bus, events: StateEvents) -> None:
+    events.pop_started(JOB)
+    events.expect("other")
+    assert (bus.opened, bus.closed) == (1, 1)
 
 
 @pytest.fixture
@@ -124,4 +128,4 @@ def test_master_without_a_bus_has_no_events(empty_directory: str) -> None:
     found = StateEvents({**opts, "sock_dir": empty_directory})
     found.expect(JOB)
     assert found.pop_started(JOB) == []
-    found.close()
+    found.forget(JOB)

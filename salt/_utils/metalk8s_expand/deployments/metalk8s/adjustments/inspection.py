@@ -33,7 +33,7 @@ from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
 from metalk8s_expand.platform.messages import Command, Hint, Notice, to_notice
 from metalk8s_expand.platform.salt.file_server import FileServer
-from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, format_saltenv
+from metalk8s_expand.platform.salt.saltenv import DEPLOY_NODE_SLS, format_saltenv
 from metalk8s_expand.platform.salt.sls_renderer import SlsRenderer, open_renderer
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -178,7 +178,7 @@ def _inspect_saltenv(
     saltenv = format_saltenv(samples[0].version)
     try:
         # Rendering takes seconds, so skip an SLS that cannot have anything to adjust.
-        source = cluster.files.read_sls(ORCHESTRATION, saltenv)
+        source = cluster.files.read_sls(DEPLOY_NODE_SLS, saltenv)
         if not _mentions(source, "include|import|etcd", *(each for _, each in _SUBJECTS.values())):
             plain = Inspection(Adjustments(), {Adjustment.ETCD_LEARNER: _NO_REGISTRATION})
             return [plain] * len(samples)
@@ -214,7 +214,7 @@ def _inspect_roles(files: FileServer, renderer: SlsRenderer, node: NodeSpec) -> 
     try:
         # The SLS renders differently if the minion is already up, for example after an interrupted
         # run. An adjustment has to be safe in both cases.
-        down, up = (_render(renderer, ORCHESTRATION, is_up) for is_up in (False, True))
+        down, up = (_render(renderer, DEPLOY_NODE_SLS, is_up) for is_up in (False, True))
     except DeployError as error:
         return _give_up(node, error.message)
     rendered = {**down, **up}

@@ -1,20 +1,10 @@
-"""Set up salt-ssh, and inspect the archive (the thin) that it sends to hosts."""
+"""Build and inspect the archive (the thin) that salt-ssh sends to hosts."""
 
 import importlib.util
-import re
-import uuid
 from pathlib import Path
 from typing import Any, Dict, List, Optional, Set, Tuple
 
-from metalk8s_expand.platform.salt_calls.dispatch import runs_in_salt
-
-
-@runs_in_salt
-def generate_key(path: str) -> None:
-    """Create salt-ssh's default key pair."""
-    import salt.client.ssh.shell
-
-    salt.client.ssh.shell.gen_key(path)
+from metalk8s_expand.platform.salt.in_process.dispatch import runs_in_salt
 
 
 @runs_in_salt
@@ -69,14 +59,3 @@ def list_compiled_files(modules: str) -> Optional[List[str]]:
         for directory in spec.submodule_search_locations or ():
             paths += Path(directory).rglob("*.so")
     return sorted(path.name for path in paths if path.suffix == ".so")
-
-
-@runs_in_salt
-def list_thin_directories(user: str) -> List[str]:
-    """Return where this master's salt-ssh may unpack the thin when it logs in as ``user``."""
-    import salt.utils.network
-
-    master_hash = uuid.uuid3(uuid.NAMESPACE_DNS, salt.utils.network.get_fqhostname()).hex[:6]
-    # Only newer releases of Salt replace special characters in the user's name.
-    spellings = {user, re.sub(r"[^\w.@-]", "_", user, flags=re.ASCII)}
-    return [f"/var/tmp/.{spelling}_{master_hash}_salt" for spelling in sorted(spellings)]

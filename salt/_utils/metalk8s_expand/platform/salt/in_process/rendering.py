@@ -5,9 +5,8 @@ from contextlib import ExitStack
 from typing import Any, Callable, Dict, Iterator, List, Mapping, Optional, Tuple
 
 from metalk8s_expand.pillar_guard import isolation
-from metalk8s_expand.platform.salt_calls.dispatch import runs_in_salt
-from metalk8s_expand.platform.salt_calls.master import build_minion_opts
-from metalk8s_expand.platform.salt_calls.terminal import hide_logs_from_terminal
+from metalk8s_expand.platform.salt.in_process.dispatch import runs_in_salt
+from metalk8s_expand.platform.salt.in_process.terminal import hide_logs_from_terminal
 
 # Salt's message for a top file that does not map saltenvs to targets to lists.
 TOP_SHAPE_ERROR = "Error encountered while rendering pillar top file."
@@ -26,16 +25,15 @@ def render_pillar(
 
     Mistakes in the files are listed in the pillar's ``_errors``, and are not logged.
     """
-    with hide_logs_from_terminal(opts), isolation.suppress_render_error_logs():
-        return _render(opts, master_id)
-
-
-def _render(opts: Dict[str, Any], master_id: str) -> Tuple[Dict[str, Any], Dict[str, RenderedFile]]:
     import salt.pillar
+    import salt.utils.yamldumper
 
-    register_yaml_representer()
+    # Salt's ``yaml`` filter writes NULL for a class that it does not know.
+    salt.utils.yamldumper.SafeOrderedDumper.add_representer(
+        MasterGrains, lambda dumper, grains: dumper.represent_dict(grains)
+    )
     # The same grains as ``state.orchestrate`` uses.
-    grains = MasterGrains(master_id, lambda: build_minion_opts(dict(opts))["grains"])
+    grains = MasterGrains(master_id, lambda: _build_minion_opts(dict(opts))["grains"])
     files: Dict[str, RenderedFile] = {}
 
     class RecordingPillar(salt.pillar.Pillar):  # type: ignore[misc]
@@ -69,8 +67,8 @@ def _render(opts: Dict[str, Any], master_id: str) -> Tuple[Dict[str, Any], Dict[
                 # Salt raises these if a top file is valid YAML with the wrong structure.
                 return {}, [TOP_SHAPE_ERROR]
 
-    data = dict(RecordingPillar(opts, grains, master_id, None).compile_pillar())
-    return data, files
+    with hide_logs_from_terminal(opts), isolation.suppress_render_error_logs():
+        return dict(RecordingPillar(opts, grains, master_id, None).compile_pillar()), files
 
 
 class _RecordingRenderers(isolation.BoundedRenderers):
@@ -156,13 +154,19 @@ class MasterGrains(Dict[str, Any]):
         return self
 
 
-def register_yaml_representer() -> None:
-    """Let Salt's ``yaml`` filter dump MasterGrains. It writes NULL for unknown classes."""
-    import salt.utils.yamldumper
+def _build_minion_opts(opts: Dict[str, Any]) -> Any:
+    """Return the master's options on top of a minion's, with grains, as ``MasterMinion`` does."""
+    import salt.config
+    import salt.loader
 
-    salt.utils.yamldumper.SafeOrderedDumper.add_representer(
-        MasterGrains, lambda dumper, grains: dumper.represent_dict(grains)
-    )
+    path = str(opts.get("conf_file"))
+    if hasattr(salt.config, "mminion_config"):
+        return salt.config.mminion_config(path, opts)
+    # In Salt 3002, these steps are part of the constructor, which also loads every module.
+    minion_opts = salt.config.minion_config(path, ignore_config_errors=True, role="master")
+    minion_opts.update(opts)
+    minion_opts.update(grains=salt.loader.grains(opts), pillar={})
+    return minion_opts
 
 
 @runs_in_salt
@@ -180,7 +184,7 @@ class StateRenderer:
         overrides = {**copy.deepcopy(opts), "file_client": "local", "pillar_cache": False}
         with ExitStack() as resources:
             resources.enter_context(hide_logs_from_terminal(opts))
-            minion_opts = build_minion_opts(overrides)
+            minion_opts = _build_minion_opts(overrides)
             minion_opts["saltenv"] = saltenv
             self._high_state = salt.state.HighState(minion_opts, pillar)
             # In Salt 3002 it is not a context manager, and has nothing to close.
@@ -196,7 +200,7 @@ class StateRenderer:
         return list(pillar.get("_errors") or nodes.get("_errors") or ())
 
     def update_pillar(self, pillar: Dict[str, Any]) -> None:
-        """Merge more data into the compiled pillar. Lists are replaced."""
+        """Merge more data, which is much faster than a new renderer. Lists are replaced."""
         import salt.utils.dictupdate
 
         state = self._high_state.state
@@ -208,10 +212,7 @@ class StateRenderer:
     def render(
         self, sls: str, runner_results: Mapping[str, object]
     ) -> Tuple[Dict[str, Any], List[Any]]:
-        """Return the states of an SLS by ID, and the errors of rendering it.
-
-        If a template calls ``saltutil.runner``, it gets the value in ``runner_results`` instead.
-        """
+        """Return the states of an SLS by ID, and the errors of rendering it."""
         self._runner_results = runner_results
         matches = {self._saltenv: [sls]}
         states, errors = self._high_state.render_state(sls, self._saltenv, set(), matches)

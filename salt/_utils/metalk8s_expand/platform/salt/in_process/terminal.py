@@ -9,7 +9,7 @@ import sys
 from contextlib import contextmanager
 from typing import Any, Container, Iterator, Mapping, Optional, TextIO
 
-from metalk8s_expand.platform.salt_calls.dispatch import runs_in_salt
+from metalk8s_expand.platform.salt.in_process.dispatch import bind, runs_in_salt
 
 # What is logged at or above the info level, MetalK8s's default, in the normal course of our
 # commands. Requests are retried whenever a run restarts the API proxy. A request that still fails
@@ -79,12 +79,8 @@ def discard_unread_output() -> None:
     the error returns when Salt flushes it to fork a job, or to exit.
     """
     _protect_streams()
-    _protect_streams_of_salt()
-
-
-@runs_in_salt
-def _protect_streams_of_salt() -> None:
-    _protect_streams()
+    # Salt's process has streams of its own if the library runs in a child process.
+    bind(f"{__name__}._protect_streams")()
 
 
 def _protect_streams() -> None:
