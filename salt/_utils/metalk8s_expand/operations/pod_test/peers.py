@@ -7,6 +7,7 @@ has all its routes, and reaches the Pods in its own subnet. So a test prefers an
 from __future__ import annotations
 
 import math
+from heapq import nsmallest
 
 from metalk8s_expand.cluster.health import pod_network
 from metalk8s_expand.cluster.nodes import health
@@ -66,8 +67,8 @@ class Peers:
         self._names.remove(first)
         self._names.append(first)
         # The control runs between the two, and should need no tunnel.
-        others = sorted(ranks, key=lambda peer: (ranks[peer], self.are_apart(first, peer)))
-        return [first, *others[:1]]
+        second = nsmallest(1, ranks, key=lambda peer: (ranks[peer], self.are_apart(first, peer)))
+        return [first, *second]
 
 
 def _can_be_peer(node_obj: NodeObject) -> bool:

@@ -379,7 +379,8 @@ class PodTest:
         best_progress, progressed_at, reported_stage = -1, 0.0, None
         while True:
             now = self._clock.monotonic()
-            for pod in all_pods:
+            # A control that has passed stays evidence, even if its Pods are evicted afterwards.
+            for pod in [pod for pair in pairs if pair.stage != Stage.PASSED for pod in pair.pods]:
                 pod.refresh(self._kube)
             if is_over() or all(pod.obstacle for pod in all_pods):
                 return
