@@ -90,8 +90,7 @@ def test_plan_and_report_say_that_an_operators_cordon_stays(cluster):
 
     report = cluster.expand("w-1", redeploy=True)
 
-    assert "uncordon only" not in text
-    assert "at the end" not in text
+    assert "expand leaves it cordoned" in " ".join(text.split())
     [note] = [each for each in report["note_details"] if each["code"] == "node-cordoned"]
     assert (report["retcode"], note["commands"]) == (0, ["kubectl uncordon w-1"])
     assert cluster.nodes_with("dns restarted") == []

@@ -67,8 +67,6 @@ class Step:
     run: Callable[..., StepOutcome] | None
     # Given a node's current state, returns why the node needs the step, or None if it does not.
     reason: Callable[[Any], Text | None] | None = None
-    # If set, the step is also needed, for this reason, whenever another step changes the node.
-    reason_if_changed: str | None = None
     # For a step that is not in the plan: returns whether it has become necessary since planning.
     # It takes the same arguments as ``run``, and is called when the step's turn comes. Only
     # removals use it.
@@ -95,18 +93,12 @@ class PlannedStep:
 
 
 def select_steps(steps: Sequence[Step], node: object) -> tuple[PlannedStep, ...]:
-    """Return the steps that a node needs, in order, each with the reason why.
+    """Return the steps that have a reason to run, given the node's current state."""
+    return tuple(
+        PlannedStep(step, reason) for step in steps if step.reason and (reason := step.reason(node))
+    )
 
-    ``node`` describes the node's current state, and is passed to each step's ``reason`` function.
-    """
-    reasons = {step.name: step.reason(node) for step in steps if step.reason}
-    changes_node = any(step.changes and reasons.get(step.name) for step in steps)
 
-    planned = []
-    for step in steps:
-        reason = reasons.get(step.name)
-        if changes_node and step.reason_if_changed:
-            reason = step.reason_if_changed
-        if reason:
-            planned.append(PlannedStep(step, reason))
-    return tuple(planned)
+def is_changed_by(steps: Sequence[Step], node: object) -> bool:
+    """Return whether any step changes the node, which is the reason for the steps that check it."""
+    return any(step.changes and step.reason and step.reason(node) for step in steps)

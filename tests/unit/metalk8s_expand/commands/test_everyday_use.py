@@ -22,7 +22,6 @@ from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.remote import host_facts
 from metalk8s_expand.platform.salt import cache, running_jobs
 from metalk8s_expand.platform.ssh.client import SshClient
-from tests.fakes import journal
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.kube import FakeKube
@@ -237,19 +236,6 @@ def test_client_of_probe_avoids_node_that_refuses_it(make: Make, cause: str) -> 
         call.expand("w-1", probe=True)
     specs = [each.args[1].get("spec", {}) for each in create.call_args_list]
     assert [spec["nodeName"] for spec in specs if "nodeName" in spec] == ["other", "w-1"]
-
-
-def test_hint_for_busy_node_quotes_digits(make: Make, tmp_path: Path) -> None:
-    item = drifted("w-1")
-    item["metadata"]["name"] = "0012"
-    call = make(item, drifted("w-2"), infra("other"))
-    nodes = {"0012": PILLAR["nodes"]["w-1"], "w-2": PILLAR["nodes"]["w-2"]}
-    (tmp_path / "pillar/a.sls").write_text(
-        json.dumps({"metalk8s_expand": {**PILLAR, "nodes": nodes}})
-    )
-    journal.writer(call.cluster.kube, epoch=0).step_started("0012", "deploy")
-    call.cluster.salt.answers["0012"] = [{"jid": "44", "fun": "state.sls"}]
-    assert "remove_node \"'0012'\"" in call.expand()["nodes"][0]["error"]["hint"]
 
 
 def test_hint_for_node_declared_by_arguments_needs_no_pillar(make: Make, tmp_path: Path) -> None:

@@ -52,7 +52,7 @@ from metalk8s_expand.platform.salt.no_op_states import OVERRIDES_KEY
 from metalk8s_expand.platform.salt.saltenv import DEPLOY_NODE_SLS, PREPARE_NODE_SLS
 from metalk8s_expand.runs.output.progress import WaitNotice
 from metalk8s_expand.runs.slow_master import wait_for_services
-from metalk8s_expand.runs.steps import Step, StepName
+from metalk8s_expand.runs.steps import Step, StepName, is_changed_by
 
 HEALTH_TIMEOUT_S = 120.0
 
@@ -100,7 +100,7 @@ def _set_up_salt_ssh(expansion: Expansion, node: NodeSpec) -> None:
 
 
 def reason_to_check_health(plan: NodePlan) -> str | None:
-    is_needed = plan.node.is_control_plane and _is_changed(plan)
+    is_needed = plan.node.is_control_plane and is_changed_by(EXPANSION_STEPS, plan)
     return "the control plane must be able to do without the node" if is_needed else None
 
 
@@ -332,7 +332,7 @@ def _set_up_etcd_member(expansion: Expansion, node: NodeSpec, etcd_join: EtcdJoi
 
 
 def reason_to_verify(plan: NodePlan) -> str | None:
-    if _is_changed(plan):
+    if is_changed_by(EXPANSION_STEPS, plan):
         return "every change is verified"
     if plan.diagnosis.problems or health.find_ready_problems(plan.node_obj or {}):
         return "it is deployed but unhealthy, so expand only waits for it to recover"
@@ -355,10 +355,6 @@ def reason_to_uncordon(plan: NodePlan) -> str | None:
 
 def uncordon_node(expansion: Expansion, node: NodeSpec) -> None:
     node_registration.uncordon(expansion.run.cluster.kube, node.name, declared=node)
-
-
-def _is_changed(plan: NodePlan) -> bool:
-    return any(step.changes and step.reason and step.reason(plan) for step in EXPANSION_STEPS)
 
 
 # The first two have no ``run``, because ``host_checks`` does them for all nodes together.

@@ -204,8 +204,8 @@ def find_saltenv_blockers(files: FileServer, nodes: Sequence[NodeSpec]) -> dict[
             names = [node.name for node in nodes if node.version == version]
             message = (
                 f"the saltenv {saltenv}, needed to deploy {format_first_names(names)}, has no"
-                f" {DEPLOY_NODE_SLS} on this master: correct the version in the declaration, or serve"
-                " its tree under file_roots"
+                f" {DEPLOY_NODE_SLS} on this master: correct the version in the declaration, or"
+                " serve its tree under file_roots"
             )
             blockers.update(dict.fromkeys(names, to_notice(message)))
     return blockers

@@ -255,7 +255,7 @@ def _list_adjustments(node: NodePlan) -> Iterator[str]:
     if adjustments.skipped:
         yield "do not kill the controller managers"
     if adjustments.deferred:
-        yield f"{WORK[RESTART_COREDNS]}, at the end"
+        yield f"{WORK[RESTART_COREDNS]}, after the uncordon"
     if adjustments.skipped_uncordon:
         yield "do not uncordon before the verification"
     if adjustments.etcd_join == EtcdJoin.LEARNER:
