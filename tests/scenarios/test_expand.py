@@ -512,6 +512,7 @@ class TestKilledOrchestration:
             "orchestration-died",
             True,
         )
+        assert node["error"]["job"] == list(cluster.master.jobs)[-1]
         assert cluster.kube.node("w-3")
         assert cluster.expand("w-3")["retcode"] == 9
         cluster.minions.answers.clear()

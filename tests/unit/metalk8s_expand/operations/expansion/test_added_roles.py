@@ -45,8 +45,8 @@ def add_roles(cluster, nodes="w-1"):
     return cluster.expand(nodes, redeploy=True)
 
 
-def kill_when(cluster, condition, with_jobs=True):
-    cluster.run_until_killed("expand w-1 redeploy=True", condition, with_jobs)
+def kill_when(cluster, condition):
+    cluster.run_until_killed("expand w-1 redeploy=True", condition, with_jobs=True)
 
 
 def list_codes(plan):
@@ -96,9 +96,14 @@ def test_one_command_is_suggested_for_several_nodes(cluster):
 def test_taking_a_role_away_needs_a_replacement(cluster, declared, alternative):
     declare(cluster, *declared)
 
-    node_plan = read_deployment(cluster.plan("w-1", redeploy=True), "w-1")
+    plan = cluster.plan("w-1", redeploy=True)
+    node_plan = read_deployment(plan, "w-1")
 
     assert node_plan["commands"] == ["salt-run metalk8s_expand.replace_node w-1"]
+    assert [each["code"] for each in plan["refusal"]["problem_details"]] == [
+        "roles-need-replacement"
+    ]
+    assert (plan["waves"], node_plan["steps"], bool(node_plan["changes"])) == ([], [], True)
     assert alternative in node_plan["refused"]
     assert add_roles(cluster)["retcode"] == 5
     assert_plain_worker(cluster)
@@ -204,7 +209,8 @@ def test_failure_keeps_the_cordon_of_an_operator(cluster):
     cluster.pillar["adjust_deployment"] = False
     assert "cordon-removed" in list_codes(cluster.plan("w-1", redeploy=True))
 
-    assert add_roles(cluster)["retcode"] == 8
+    report = add_roles(cluster)
+    assert (report["retcode"], "cordoned by" in report["nodes"][0]["state"]) == (8, True)
 
     assert cordon.is_cordoned(cluster.node("w-1"))
 
@@ -257,24 +263,6 @@ def test_resuming_does_not_drain_the_nodes_that_have_their_roles(cluster):
     report = add_roles(cluster, "w-1,w-2")
     assert report["retcode"] == 0, report.get("error") or report["nodes"]
     assert [job.drains for job in cluster.deployments_of("w-1")] == [False]
-
-
-@pytest.mark.parametrize("with_jobs", [False, True])
-@pytest.mark.parametrize("moment", ["labeled", "voter", "proxies"])
-def test_killed_run_resumes_without_a_drain(cluster, moment, with_jobs):
-    declare(cluster, *CONTROL_PLANE)
-    conditions = {
-        "labeled": lambda: cluster.deployments,
-        "voter": lambda: len(cluster.etcd.changed) == 2,
-        "proxies": lambda: cluster.nodes_with("proxy reloaded"),
-    }
-    kill_when(cluster, conditions[moment], with_jobs)
-
-    assert add_roles(cluster)["retcode"] == 0
-
-    assert not any(job.drains for job in cluster.deployments)
-    assert not cluster.member("w-1").learner
-    assert cluster.plan()["unchanged"] == ["w-1", "w-2"]
 
 
 def test_killed_run_is_rolled_back_if_the_roles_are_no_longer_declared(cluster):

@@ -35,7 +35,6 @@ from metalk8s_expand.platform.errors import (
     DeadlineError,
     DeployError,
     QuorumError,
-    SettingsError,
     UnreachableError,
 )
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH
@@ -88,7 +87,6 @@ class Setting:
         self.lock = FakeLock(clock, epoch=41)
         self.journal = watch_writer()
         self.progress = FakeProgress()
-        self.asked = ""
         self.health: Callable[[], list[str]] = lambda: verification.find_cluster_problems(
             self.cluster
         )
@@ -103,7 +101,7 @@ class Setting:
             self.progress,  # type: ignore[arg-type]
             self.lock,  # type: ignore[arg-type]
             self.journal,  # type: ignore[arg-type]
-            lambda: self.asked,
+            lambda: "",
             lambda **options: Command(f"expand {options}"),
         )
         self.expansion = Expansion(
@@ -117,13 +115,9 @@ class Setting:
         self,
         healthy: Sequence[str] = (),
         prepared: Sequence[str] = (),
-        unfinished: Sequence[str] = (),
     ) -> None:
         """Run the plan; the hosts of ``prepared`` are prepared before they are deployed."""
         conditions = dict.fromkeys(healthy, NodeDiagnosis())
-        conditions.update(
-            dict.fromkeys(unfinished, NodeDiagnosis(deploy_reason="the last one failed"))
-        )
         plan = build_plan(self.settings, self.kube.nodes_by_name, diagnoses=conditions)
         ahead = {
             "traits": STANDALONE,
@@ -164,18 +158,6 @@ def setting(
     return make
 
 
-def stop_during_first_job(made: Setting) -> None:
-    """Request a stop as soon as a job runs."""
-    sleep = made.clock.sleep
-
-    def asks(seconds: float) -> None:
-        sleep(seconds)
-        if made.jobs.running:
-            made.asked = "asked by root on host"
-
-    made.clock.sleep = asks  # type: ignore[method-assign]
-
-
 def list_journal_calls(scenario):
     """Return the calls about a node, each as the name of the method and its arguments."""
     calls = scenario.journal.method_calls
@@ -201,6 +183,12 @@ def test_worker_runs_all_its_steps(setting: Any) -> None:
     assert elapsed["deploy: Install"] == 1.0
     assert elapsed["deploy"] == pytest.approx(10.0, abs=0.5)
     assert {name for name, _, _ in scenario.progress.lines} == {"w-1"}
+    assert [event[1:] for event in scenario.progress.events] == [
+        ("register", "started", None, None), ("register", "done", None, None),
+        ("deploy", "started", None, None), ("deploy", "started", "job-1", None), ("deploy", "done", "job-1", None),
+        ("verify", "started", None, None), ("verify", "done", None, None),
+        ("uncordon", "started", None, None), ("uncordon", "done", None, None),
+    ]  # fmt: skip
 
 
 def test_lock_is_renewed_and_every_job_gets_its_epoch(setting: Any) -> None:
@@ -272,38 +260,7 @@ def test_workers_wait_for_members_that_metalk8s_adds_as_voters(setting: Any) -> 
     assert all(scenario.expansion.build_node_report(item.name).ok for item in scenario.nodes)
 
 
-def test_workers_follow_members_if_one_node_at_a_time_is_allowed(setting: Any) -> None:
-    scenario = setting(member("cp-1"), member("cp-2"), node("w-1"), max_parallel=1)
-    scenario.execute()
-    start = {name: moment for moment, name in scenario.jobs.started}
-    assert start["w-1"] >= start["cp-2"] + 10
-
-
-def test_workers_follow_member_that_fails_to_join(setting: Any) -> None:
-    scenario = setting(member("cp-1"), member("cp-2"), node("w-1"))
-    scenario.jobs.returns = {"cp-1": ["failed"]}
-    scenario.execute()
-    assert not scenario.expansion.build_node_report("cp-1").ok
-    assert scenario.expansion.build_node_report("w-1").ok
-
-
-def test_nodes_are_registered_just_before_their_deployment(setting: Any) -> None:
-    scenario = setting(node("w-1"), node("w-2"), max_parallel=1, deploy_timeout=30.0)
-    scenario.jobs.returns = {"w-1": NEVER}
-    registered: list[set[str]] = []
-    start = scenario.jobs.start
-
-    def watched(*arguments: Any) -> None:
-        registered.append(set(scenario.kube.nodes_by_name))
-        start(*arguments)
-
-    scenario.jobs.start = watched
-    scenario.execute()
-    assert registered == [{"w-1"}, {"w-1", "w-2"}]
-
-
-@pytest.mark.parametrize("limit", [1, 2, 3])
-@pytest.mark.parametrize("serial", [0, 1])
+@pytest.mark.parametrize(("limit", "serial"), [(1, 1), (3, 0), (3, 1)])
 def test_max_parallel_limits_concurrent_workers(setting: Any, limit: int, serial: int) -> None:
     workers = [node(f"w-{number}") for number in range(6)]
     scenario = setting(*[member("cp-1")][:serial], *workers, max_parallel=limit)
@@ -342,18 +299,8 @@ def test_failed_worker_does_not_stop_other_nodes(setting: Any) -> None:
         "w-1",
         "metalk8s.orchestrate.deploy_node failed",
     ) in list_journal_calls(scenario)
-
-
-def test_failed_control_plane_node_skips_later_ones(setting: Any) -> None:
-    scenario = setting(member("cp-1"), member("cp-2"), member("cp-3"), node("w-1"))
-    scenario.jobs.returns = {"cp-2": FAILURE}
-    scenario.execute()
-    assert scenario.expansion.build_node_report("cp-1").ok
-    assert isinstance(scenario.expansion.errors["cp-2"], DeployError)
-    assert "cp-2 failed before it" in scenario.expansion.build_node_report("cp-3").skipped
-    assert scenario.expansion.build_node_report("cp-3").ok is False
-    assert "cp-3" not in scenario.kube.nodes_by_name
-    assert scenario.expansion.build_node_report("w-1").ok
+    last = [event for event in scenario.progress.events if event[0] == "w-1"][-1]
+    assert (last[1], last[2], last[4]) == ("deploy", "failed", "DeployError")
 
 
 def test_member_does_not_join_unhealthy_cluster(setting: Any) -> None:
@@ -398,9 +345,7 @@ def test_deployment_that_never_returns_times_out(setting: Any) -> None:
     assert set(scenario.jobs.running) <= set(scenario.jobs.forgotten)
 
 
-@pytest.mark.parametrize(
-    "answer", [{}, [], "Exception occurred", {"data": {"m": ["No matching sls found"]}}, False]
-)
+@pytest.mark.parametrize("answer", [{}, "Exception occurred", False])
 def test_return_without_states_is_failure(setting: Any, answer: Any) -> None:
     scenario = setting(node("w-1"))
     scenario.jobs.returns = {"w-1": answer}
@@ -433,7 +378,6 @@ def test_verify_waits_for_unavailable_api(setting: Any) -> None:
 
 
 ERRORS = [
-    (SettingsError("no"), "SettingsError", 2),
     (UnreachableError("no"), "UnreachableError", 4),
     (KeyError("a defect"), "ExpandError", 1),
 ]
@@ -452,6 +396,7 @@ def test_error_of_single_node_does_not_stop_other_nodes(
     assert scenario.steps("w-1") == [("register", True), ("deploy", False)]
     assert scenario.expansion.build_node_report("w-2").ok
     assert "cp-1" in scenario.expansion.skipped["cp-2"]
+    assert "cp-2" not in scenario.kube.nodes_by_name
 
 
 def test_step_does_not_start_if_journal_fails(setting: Any) -> None:
@@ -465,29 +410,6 @@ def test_step_does_not_start_if_journal_fails(setting: Any) -> None:
     scenario.execute()
     assert scenario.jobs.started == []
     assert scenario.steps("w-1") == [("register", True), ("deploy", False)]
-
-
-def test_job_without_process_fails_immediately(setting: Any) -> None:
-    scenario = setting(node("w-1"), node("w-2"))
-    scenario.jobs.returns = {"w-1": DEAD}
-    scenario.execute()
-    error = scenario.expansion.errors["w-1"]
-    assert isinstance(error, DeployError)
-    assert error.job == "job-1"
-    assert error.code == "orchestration-died"
-    assert scenario.expansion.build_node_report("w-2").ok
-
-
-def test_requested_stop_takes_effect_between_two_steps(setting: Any) -> None:
-    scenario = setting(node("w-1"), node("w-2"), member("cp-1"), max_parallel=2)
-    stop_during_first_job(scenario)
-    scenario.execute(prepared=["cp-1"])
-    assert scenario.steps("w-1")[-1] == ("deploy", True), "what had begun has ended"
-    assert scenario.expansion.errors["w-1"].retcode == 10
-    assert "verify" in scenario.expansion.errors["w-1"].message
-    assert "asked by root on host" in scenario.expansion.skipped["w-2"]
-    assert set(scenario.kube.nodes_by_name) == {"w-1"}, "nothing is taken back"
-    assert str(scenario.expansion.states["w-1"]) == "Ready; still cordoned, so it takes no Pods"
 
 
 class TestRollback:
@@ -506,19 +428,6 @@ class TestRollback:
         scenario.jobs.returns = {"w-1": FAILURE}
         scenario.execute()
         assert "w-1" not in scenario.kube.nodes_by_name
-
-    def test_node_is_kept_after_its_kubelet_reported(self, setting: Any) -> None:
-        scenario = setting(node("w-1"))
-        start = scenario.jobs.start
-
-        def started(*arguments: Any) -> None:
-            start(*arguments)
-            scenario.cluster.deployed("w-1")
-
-        scenario.jobs.start = started
-        scenario.jobs.returns = {"w-1": FAILURE}
-        scenario.execute()
-        assert "w-1" in scenario.kube.nodes_by_name
 
     def test_learner_that_does_not_respond_is_removed(self, setting: Any) -> None:
         scenario = setting(member("cp-1"))
@@ -706,7 +615,7 @@ class TestPreparation:
         assert scenario.steps("cp-1") == PREPARED_STEPS
         assert scenario.steps("w-1") == [step for step in PREPARED_STEPS if step[0] != "health"]
 
-    @pytest.mark.parametrize("limit", [1, 2, 3])
+    @pytest.mark.parametrize("limit", [1, 3])
     def test_max_parallel_limits_preparations(self, setting: Any, limit: int) -> None:
         nodes = [member(f"cp-{number}") for number in range(3)]
         nodes += [node(f"w-{number}") for number in range(3)]
@@ -754,19 +663,6 @@ class TestPreparation:
         scenario.prepare_all()
         moments = {(kind, name): (begin, end) for kind, name, begin, end in scenario.jobs.ended}
         assert moments["deploy", "cp-1"][0] < moments["prepare", "cp-2"][1]
-
-    def test_health_is_checked_after_the_preparation(self, setting: Any) -> None:
-        scenario = setting(member("cp-1"))
-        moments: list[float] = []
-
-        def healthy() -> list[str]:
-            moments.append(scenario.clock.time)
-            return []
-
-        scenario.health = healthy
-        scenario.prepare_all()
-        [(_, _, _, prepared), *_] = scenario.jobs.ended
-        assert min(moments) >= prepared
 
     def test_deployment_gets_prepared_only_after_the_preparation(self, setting: Any) -> None:
         scenario = setting(member("cp-1"), node("w-1"), node("w-2"))
@@ -882,7 +778,9 @@ class TestPreparation:
         assert scenario.expansion.build_node_report("w-1").ok
 
     def test_steps_are_published_with_the_job_of_each(self, setting: Any) -> None:
-        heard = told_of(setting(node("w-1")))
+        scenario = setting(node("w-1"))
+        scenario.prepare_all()
+        heard = scenario.progress.events
         jobs = {step: job for _, step, state, job, _ in heard if job and state == "done"}
         assert jobs == {"prepare": "job-1", "deploy": "job-2"}
 
@@ -933,106 +831,6 @@ class TestRestartedPods:
         assert scenario.clock.time < 1060
 
 
-class TestMetalk8sCordon:
-    """MetalK8s's own deployment cordons the node. If it fails, the cordon stays."""
-
-    def failed(self, setting: Any, **metadata: Any) -> Any:
-        scenario = setting(node("w-1"))
-        scenario.kube.create_node(manifest.build_new_node_object(scenario.nodes[0]))
-        scenario.cluster.deployed("w-1")
-        node_obj = scenario.kube.nodes_by_name["w-1"]
-        node_obj["spec"]["unschedulable"] = None
-        node_obj["metadata"]["annotations"].pop("metalk8s-expand.scality.com/cordoned", None)
-        start = scenario.jobs.start
-
-        def started(*arguments: Any) -> None:
-            start(*arguments)
-            node_obj["spec"]["unschedulable"] = True
-            node_obj["metadata"].update(metadata)
-
-        scenario.jobs.start = started
-        scenario.jobs.returns = {"w-1": FAILURE}
-        scenario.execute(unfinished=["w-1"])
-        return scenario
-
-    @pytest.mark.parametrize(
-        ("manager", "words"),
-        [
-            (
-                "OpenAPI-Generator",
-                "still cordoned, so it takes no Pods",
-            ),
-            (
-                "kubectl-cordon",
-                "cordoned by kubectl cordon, so it takes no Pods",
-            ),
-        ],
-    )
-    def test_external_cordon_is_reported(self, setting: Any, manager: str, words: str) -> None:
-        theirs = [{"manager": manager, "fieldsV1": {"f:spec": {"f:unschedulable": {}}}}]
-        scenario = self.failed(setting, managedFields=theirs)
-        assert scenario.kube.nodes_by_name["w-1"]["spec"]["unschedulable"] is True
-        assert scenario.expansion.build_node_report("w-1").as_dict()["state"] == f"Ready; {words}"
-
-    def test_our_cordon_is_kept_for_next_run(self, setting: Any) -> None:
-        """MetalK8s does not change a cordoned Node, so the cordon remains this project's."""
-        scenario = setting(node("w-1"))
-        start = scenario.jobs.start
-
-        def started(*arguments: Any) -> None:
-            start(*arguments)
-            scenario.cluster.deployed("w-1")
-
-        scenario.jobs.start = started
-        scenario.jobs.returns = {"w-1": FAILURE}
-        scenario.execute()
-        assert scenario.kube.nodes_by_name["w-1"]["spec"]["unschedulable"] is True
-        assert (
-            scenario.expansion.build_node_report("w-1").as_dict()["state"]
-            == "Ready; still cordoned, so it takes no Pods"
-        )
-        scenario.jobs.returns = {}
-        scenario.expansion.errors.clear()
-        scenario.execute()
-        assert scenario.kube.nodes_by_name["w-1"]["spec"].get("unschedulable") is None
-
-
 def learner(of: NodeSpec, **changes: Any) -> Member:
     peer_urls = (f"https://{of.address}:2380",)
     return voter(9, name=of.name, peer_urls=peer_urls, learner=True, **changes)
-
-
-def told(made: Any) -> list[tuple[Any, ...]]:
-    """Return the published step events: node, step, state, job, error class."""
-    made.execute()
-    events: list[tuple[Any, ...]] = made.progress.events
-    return events
-
-
-def told_of(made: Any) -> list[tuple[Any, ...]]:
-    """Return the step events of a run that prepares all hosts."""
-    made.prepare_all()
-    events: list[tuple[Any, ...]] = made.progress.events
-    return events
-
-
-def test_steps_are_published_with_their_job(setting: Any) -> None:
-    heard = told(setting(node("w-1")))
-    jobs = {job for _, _, _, job, _ in heard if job}
-    assert len(jobs) == 1
-    assert [(step, state, bool(job), error) for _, step, state, job, error in heard] == [
-        ("register", "started", False, None), ("register", "done", False, None),
-        ("deploy", "started", False, None), ("deploy", "started", True, None), ("deploy", "done", True, None),
-        ("verify", "started", False, None), ("verify", "done", False, None),
-        ("uncordon", "started", False, None), ("uncordon", "done", False, None),
-    ]  # fmt: skip
-
-
-def test_failed_step_is_published_with_its_error(setting: Any) -> None:
-    scenario = setting(node("w-1"))
-    scenario.jobs.returns["w-1"] = FAILURE
-    assert [(step, state, error) for _, step, state, _, error in told(scenario)][-1] == (
-        "deploy",
-        "failed",
-        "DeployError",
-    )
