@@ -143,13 +143,6 @@ class TestPlan:
         assert cluster.minions.functions.count("test.ping") == 1
         assert cluster.clock.time - cluster.called_at < 1
 
-    def test_drift_of_the_node_deploys_nothing(self, cluster):
-        drift(cluster, "w-1")
-
-        [node] = cluster.plan()["workers"]
-
-        assert list_steps(node) == ["register", "verify"]
-
     def test_terminal_gets_only_text(self, blank):
         with mock.patch.dict(blank.opts, TERMINAL):
             shown = blank.plan()
@@ -307,6 +300,7 @@ class TestDigest:
         report = cluster.expand(plan=cluster.plan("w-1")["digest"][:12])
 
         assert (report["ok"], list(index_nodes(report))) == (True, ["w-1"])
+        assert list_steps(report["nodes"][0]) == ["register", "verify"]
 
     @pytest.mark.parametrize("dry_run", [False, True])
     def test_changed_plan_is_refused(self, cluster, dry_run):

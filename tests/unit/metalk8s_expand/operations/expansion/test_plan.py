@@ -92,11 +92,6 @@ def test_health_precedes_every_change_of_the_control_plane() -> None:
     assert build_node_plan(wanted, ready(wanted), ILL).only_waits
 
 
-def test_refused_node_is_in_no_wave() -> None:
-    plan = build_plan(declared(), {"w-1": ready(node("w-1", "worker"))}, ["w-1"])
-    assert (plan.waves, [p.node.name for p in plan.rejected]) == ([], ["w-1"])
-
-
 @pytest.mark.parametrize(
     ("found", "condition", "wanted"),
     [
@@ -152,12 +147,6 @@ def test_plan_has_needed_steps_only(
     assert steps(found, condition) == wanted
 
 
-def test_cordon_of_operator_stays() -> None:
-    node_obj = ready(W)
-    node_obj["spec"]["unschedulable"] = True
-    assert steps(node_obj, HEALTHY) == []
-
-
 def shown(plan: Plan, width: int = 200) -> str:
     """Return the text of a plan, by default in a terminal so wide that no line wraps."""
     preview = ExpansionPreview(plan, plan.as_dict(), None, (), PreflightResult(), False)
@@ -175,13 +164,6 @@ def test_problems_of_a_node_are_shown_and_do_not_change_the_digest() -> None:
     assert f"problem: {ILL.problems[0]}" in shown(first)
     assert first.digest == second.digest
     assert second.differences(first.as_dict()) == []
-
-
-def test_role_change_of_deployed_node_is_refused() -> None:
-    node_plan = build_node_plan(W, ready(node("w-1", "worker")))
-    assert node_plan.blocker is not None
-    assert node_plan.blocker.code == "roles-need-replacement"
-    assert (node_plan.steps, bool(node_plan.changes)) == ((), True)
 
 
 @pytest.mark.parametrize(

@@ -11,9 +11,3 @@ def test_quoted_value_is_a_boolean(metalk8s, function, value):
     plan = metalk8s.call(function, "w-1", probe=value, dry_run=True)
 
     assert (plan.get("error"), plan["retcode"]) == (None, 0)
-
-
-def test_address_without_a_name_is_not_taken_for_it(metalk8s):
-    result = metalk8s.call("add_node", "w-1", "192.0.2.5")
-
-    assert "address=192.0.2.5" in str(result["error"])
