@@ -217,13 +217,6 @@ class TestLegacyDetector:
 
 
 class TestVerification:
-    def test_isolated_node_fails(self, monitored):
-        monitored.declare("w-1", pod_network="True")
-
-        [node] = monitored.expand()["nodes"]
-
-        assert pod_network.NETWORK_CONDITIONS[0] in node["error"]["problems"][0]
-
     def test_resumed_node_without_a_report_is_noted_as_unknown(self, monitored):
         monitored.declare("cp-1", fails_in_highstate="no image", pod_network=None)
         monitored.expand()

@@ -3,6 +3,7 @@
 import mock
 import pytest
 
+from metalk8s_expand.cluster.health.pod_network import NETWORK_CONDITIONS
 from metalk8s_expand.operations.expansion.verify.pod_verification import NodeTrial
 from metalk8s_expand.platform.errors import UnreachableError
 from tests.simulation.cluster import Cluster
@@ -51,6 +52,7 @@ def test_verdict_of_the_monitor_comes_first(site, fault):
     [node] = site.expand()["nodes"]
 
     assert node["error"]["code"] == "pod-network-unavailable"
+    assert NETWORK_CONDITIONS[0] in node["error"]["problems"][0]
     assert site.node("w-1")["spec"]["unschedulable"]
     assert not site.kube.pod_network.pods
 

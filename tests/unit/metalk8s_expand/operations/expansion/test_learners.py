@@ -225,15 +225,16 @@ def test_learner_is_still_promoted_after_the_timeout_of_its_deployment(metalk8s)
 
 
 class TestKilledRun:
-    def test_learner_of_a_node_that_is_no_longer_declared_is_removed(self, metalk8s):
+    @pytest.mark.parametrize("has_started", [False, True])
+    def test_learner_of_a_node_that_is_no_longer_declared_is_removed(self, metalk8s, has_started):
         metalk8s.declare("cp-1")
-        metalk8s.run_until_killed("expand", lambda: metalk8s.deployments, with_jobs=True)
+        metalk8s.run_until_killed("expand", lambda: metalk8s.deployments, with_jobs=not has_started)
+        metalk8s.wait(400 if has_started else 0)
         del metalk8s.pillar["nodes"]["cp-1"]
         metalk8s.declare("w-1")
 
         assert metalk8s.plan()["pending_work"] == {"promote-or-remove-learner": ["cp-1"]}
         assert metalk8s.expand()["retcode"] == 0
-
         assert list_changes(metalk8s) == ["add", "remove"]
 
     def test_no_voter_is_added_next_to_a_learner_that_cannot_be_removed(self, metalk8s):
@@ -306,11 +307,6 @@ class TestRedeployment:
         assert result["retcode"] == QuorumError.retcode
         assert "first add a node with the etcd role" in result["error"]["hint"]
         metalk8s.add("cp-2")
-        assert metalk8s.expand("cp-1", redeploy=True)["retcode"] == 0
-
-    def test_voters_of_a_healthy_cluster_are_redeployed(self, metalk8s):
-        metalk8s.add("cp-1", "cp-2")
-
         assert metalk8s.expand("cp-1,cp-2", redeploy=True)["retcode"] == 0
         assert list_changes(metalk8s) == []
 

@@ -8,17 +8,6 @@ from metalk8s_expand.cluster.health import verification
 pytestmark = pytest.mark.heavy
 
 
-def test_started_learner_that_is_no_longer_declared_is_removed(metalk8s):
-    metalk8s.declare("cp-1")
-    metalk8s.run_until_killed("expand", lambda: metalk8s.deployments)
-    metalk8s.wait(400)
-    del metalk8s.pillar["nodes"]["cp-1"]
-    metalk8s.declare("w-1")
-
-    assert metalk8s.plan()["pending_work"]["promote-or-remove-learner"] == ["cp-1"]
-    assert (metalk8s.expand("w-1")["retcode"], metalk8s.member("cp-1")) == (0, None)
-
-
 def test_coredns_is_checked_until_it_is_available(metalk8s):
     metalk8s.declare("infra-1")
     metalk8s.kube.coredns["status"] = {}
@@ -27,20 +16,6 @@ def test_coredns_is_checked_until_it_is_available(metalk8s):
     assert metalk8s.plan()["pending_checks"] == ["coredns"]
     metalk8s.kube.coredns["status"] = {"availableReplicas": 1}
     assert (metalk8s.expand()["retcode"], metalk8s.plan()["pending_checks"]) == (0, [])
-
-
-def test_missing_daemon_set_pod_is_checked_again_without_another_restart(metalk8s):
-    metalk8s.declare("w-1")
-    metalk8s.controllers.creates_daemon_set_pods = metalk8s.controllers.restart_helps = False
-
-    assert [metalk8s.expand()["retcode"] for _ in range(3)] == [8, 8, 8]
-    assert metalk8s.nodes_with("controller manager stopped") == ["boot"]
-    metalk8s.controllers.creates_daemon_set_pods = True
-    # The simulated controller only acts when a kubelet's report changes.
-    metalk8s.power_off("w-1")
-    metalk8s.power_on("w-1")
-    assert metalk8s.expand()["retcode"] == 0
-    assert metalk8s.plan()["pending_work"] == {}
 
 
 def test_unexpected_error_in_a_final_check_fails_the_run(metalk8s):

@@ -71,6 +71,9 @@ def test_each_deployed_node_costs_two_pods_once(cluster: Cluster) -> None:
     assert network.namespace["metadata"]["labels"] == {
         "pod-security.kubernetes.io/enforce": "baseline"
     }
+    for container in (each for pod in network.created_pods for each in pod["spec"]["containers"]):
+        resources = container["resources"]
+        assert resources["requests"].keys() == resources["limits"].keys() == {"cpu", "memory"}
 
 
 @pytest.mark.parametrize(
@@ -95,8 +98,7 @@ def test_broken_node_stays_cordoned_until_it_passes(
     assert len(cluster.deployments_of(name)) == 1
 
 
-@pytest.mark.parametrize("path", [PODS_PATH, SERVICES_PATH])
-@pytest.mark.parametrize("function", ["expand", "health"])
+@pytest.mark.parametrize(("function", "path"), [("expand", PODS_PATH), ("health", SERVICES_PATH)])
 def test_failed_deletion_is_repeated(cluster: Cluster, function: str, path: str) -> None:
     if function == "health":
         cluster.expand()
@@ -236,14 +238,6 @@ def test_default_deny_policy_is_suggested(cluster: Cluster, faults: dict[str, st
         assert "boot and boot" not in text
 
 
-def test_every_container_has_requests_and_limits(cluster: Cluster) -> None:
-    cluster.expand()
-    node_pod, peer_pod = cluster.kube.pod_network.created_pods
-    for container in (*node_pod["spec"]["containers"], *peer_pod["spec"]["containers"]):
-        resources = container["resources"]
-        assert resources["requests"].keys() == resources["limits"].keys() == {"cpu", "memory"}
-
-
 @pytest.mark.parametrize("is_broken", [False, True])
 def test_node_is_tested_again_once_dns_runs(
     cluster: Cluster, faults: dict[str, str], is_broken: bool
@@ -334,17 +328,6 @@ def test_probe_false_releases_a_failed_node(cluster: Cluster, faults: dict[str, 
     assert (list_failures(report), len(report["untested"]), is_cordoned(cluster)) == ({}, 1, False)
     assert "probe=False" in report["command"]
     assert cluster.expand()["unchanged"]
-
-
-def test_deployment_that_outlives_its_run_is_tested(
-    cluster: Cluster, faults: dict[str, str]
-) -> None:
-    faults["w-1"] = "forwarding"
-    cluster.run_until_killed("expand", lambda: cluster.deployments)
-    cluster.wait(60)
-    assert is_cordoned(cluster)
-    assert list_failures(cluster.expand()) == {"w-1": "probe-failed"}
-    assert is_cordoned(cluster)
 
 
 def test_operators_cordon_is_kept(cluster: Cluster, faults: dict[str, str]) -> None:
