@@ -6,11 +6,13 @@ import re
 import pytest
 
 from metalk8s_expand.cluster.context import VERSION_ANNOTATION
+from metalk8s_expand.cluster.nodes.cordon import METALK8S_MANAGER
 from metalk8s_expand.cluster.nodes.manifest import (
     APPLIED_VERSION_ANNOTATION,
     IN_PROGRESS_ANNOTATION,
     VERSION_LABEL,
 )
+from tests.results import read_deployment
 from tests.simulation import situations
 from tests.simulation.cluster import METALK8S, VERSION
 
@@ -38,12 +40,56 @@ def list_scripts(result):
     return set(re.findall(r'"(/srv/scality/[^"]+)"', json.dumps(result)))
 
 
-@pytest.mark.parametrize("name", ["boot", "cp-1", "w-1"])
+@pytest.mark.parametrize("name", ["boot", "cp-1"])
 @pytest.mark.parametrize(("version", "script"), OTHER_VERSIONS)
-def test_node_with_another_version_needs_the_newest_script(cluster, name, version, script):
+def test_master_with_another_version_stops_the_whole_run(cluster, name, version, script):
     cluster.node(name)["metadata"]["labels"][VERSION_LABEL] = version
+    cluster.declare("w-2")
 
-    assert list_scripts(cluster.expand()) == {script}
+    result = cluster.expand()
+
+    assert (result["retcode"], list_scripts(result), cluster.deployments) == (5, {script}, [])
+
+
+@pytest.mark.parametrize(
+    ("version", "script", "skip"), [(*OTHER_VERSIONS[0], ["version"]), (*OTHER_VERSIONS[2], [])]
+)
+def test_worker_keeps_its_version_and_new_nodes_are_added(cluster, version, script, skip):
+    cluster.node("w-1")["metadata"]["labels"][VERSION_LABEL] = version
+    cluster.pillar["preflight"] = {"skip": skip}
+    cluster.declare("w-2")
+
+    report = cluster.expand()
+
+    assert (report["retcode"], list_scripts(report)) == (5, {script})
+    assert read_deployment(report, "w-2")["ok"]
+    assert cluster.call("register", "w-1")["retcode"] == 5
+    assert cluster.node("w-1")["metadata"]["labels"][VERSION_LABEL] == version
+
+
+@pytest.mark.parametrize(
+    ("applied", "kubelet", "is_upgrade"),
+    [("133.0.12", "v1", True), (None, "v0", True), (VERSION, "v1", False), (None, "v1", False)],
+)
+def test_node_at_which_an_upgrade_stopped_is_not_deployed(cluster, applied, kubelet, is_upgrade):
+    annotations = {IN_PROGRESS_ANNOTATION: VERSION, APPLIED_VERSION_ANNOTATION: applied}
+    cluster.node("w-1")["metadata"]["annotations"].update(annotations)
+    cluster.node("w-1")["status"]["nodeInfo"]["kubeletVersion"] = kubelet
+
+    assert cluster.expand()["retcode"] == (5 if is_upgrade else 0)
+    assert bool(cluster.deployments) != is_upgrade
+
+
+@pytest.mark.parametrize("redeploy", [False, True])
+def test_upgrade_of_a_version_without_annotations_is_recognized(cluster, redeploy):
+    """Such an upgrade leaves only the new label, its cordon and the old kubelet."""
+    cluster.cordon("w-1")
+    cluster.node("w-1")["metadata"]["managedFields"][-1]["manager"] = METALK8S_MANAGER
+    cluster.node("w-1")["status"]["nodeInfo"]["kubeletVersion"] = "v0"
+
+    result = cluster.expand("w-1", redeploy=redeploy)
+
+    assert (result["retcode"], list_scripts(result), cluster.deployments) == (5, {UPGRADE}, [])
 
 
 @pytest.mark.parametrize(("version", "script"), OTHER_VERSIONS)
