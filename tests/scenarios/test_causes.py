@@ -7,9 +7,16 @@ import pytest
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.runs.journal.reader import read_journal
 from tests.fakes.pods import pod
-from tests.simulation import faults
+from tests.simulation import faults, situations
+from tests.simulation.cluster import METALK8S, STANDALONE
 
 pytestmark = pytest.mark.heavy
+on_both = pytest.mark.parametrize("operator", [METALK8S, STANDALONE], indirect=True)
+
+
+@pytest.fixture
+def operator(tmp_path, request):
+    return situations.create_operator(tmp_path, getattr(request, "param", METALK8S))
 
 
 def test_budget_is_explained_by_the_pending_replica_of_its_own_workload(cluster):
@@ -35,6 +42,7 @@ def test_report_of_a_failed_cordon_follows_the_node(operator, kind):
     assert ("node-partly-removed" in codes) == (kind == faults.LOST_REPLY)
 
 
+@on_both
 def test_rollback_confirms_a_member_removal_that_times_out(operator, cluster):
     cluster.declare("cp-3", etcd_starts=False)
 

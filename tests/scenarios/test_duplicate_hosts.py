@@ -8,10 +8,17 @@ import pytest
 
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.salt import cache
-from tests.simulation.cluster import COPY_ADDRESS, SPARE_ADDRESS
+from tests.simulation import situations
+from tests.simulation.cluster import COPY_ADDRESS, METALK8S, SPARE_ADDRESS, STANDALONE
 from tests.simulation.machines import MINION, Machine
 
 pytestmark = pytest.mark.heavy
+on_both = pytest.mark.parametrize("operator", [METALK8S, STANDALONE], indirect=True)
+
+
+@pytest.fixture
+def operator(tmp_path, request):
+    return situations.create_operator(tmp_path, getattr(request, "param", METALK8S))
 
 
 @pytest.fixture
@@ -33,6 +40,7 @@ def replace_dead_host(operator, name):
     return old
 
 
+@on_both
 @pytest.mark.parametrize("is_trusted", [False, True])
 def test_copy_is_named_before_any_change(operator, cluster, prepared, is_trusted):
     cluster.clone(prepared)
@@ -111,6 +119,7 @@ def test_health_fails_if_it_cannot_look_for_copies(cluster):
         assert list_codes(cluster.run("health")["error"]["problem_details"]) == [error.code]
 
 
+@on_both
 @pytest.mark.parametrize("name", ["w-1", "cp-1"])
 def test_returned_host_is_named_until_it_is_wiped(operator, cluster, name):
     cluster.power_off(name)
@@ -176,6 +185,7 @@ def test_key_of_a_stranger_is_only_a_warning(cluster):
     assert cluster.expand("w-1", redeploy=True)["ok"]
 
 
+@on_both
 def test_returned_host_that_is_still_declared_can_join_again(operator, cluster):
     cluster.power_off("w-1")
     assert cluster.remove("w-1", force=True)["ok"]

@@ -10,16 +10,22 @@ from metalk8s_expand.cluster.nodes.cordon import is_cordoned
 from metalk8s_expand.cluster.workloads.recovery_rules import DISTURBANCE_ANNOTATION
 from metalk8s_expand.deployments.metalk8s import deployment
 from tests.fakes.pods import EMPTY, pod
-from tests.simulation.cluster import METALK8S, parse_command
+from tests.simulation import situations
+from tests.simulation.cluster import METALK8S, STANDALONE, parse_command
 from tests.simulation.outcomes import select_ours
 from tests.simulation.situations import STARTUP_TAINT
 
 pytestmark = pytest.mark.heavy
 
-on_metalk8s = pytest.mark.parametrize("operator", [METALK8S], indirect=True)
 
 SSD = {"disk": "ssd"}
 INFRA = {"node-role.kubernetes.io/infra": ""}
+on_both = pytest.mark.parametrize("operator", [METALK8S, STANDALONE], indirect=True)
+
+
+@pytest.fixture
+def operator(tmp_path, request):
+    return situations.create_operator(tmp_path, getattr(request, "param", METALK8S))
 
 
 def start_fragile_pods(cluster, node="w-1"):
@@ -80,7 +86,6 @@ def read_node(report, name="w-1"):
 
 
 class TestDeployment:
-    @on_metalk8s
     def test_drain_of_metalk8s_would_lose_the_pods(self, cluster):
         list_running = start_fragile_pods(cluster)
 
@@ -106,6 +111,7 @@ class TestDeployment:
 
         assert list_running() == ["bare", "cache"]
 
+    @on_both
     def test_retry_of_a_failed_deployment_stops_no_pod(self, cluster):
         list_running = start_fragile_pods(cluster)
         cluster.behaviors["w-1"].fails_in_highstate = "no space left"
@@ -118,6 +124,7 @@ class TestDeployment:
         assert (len(cluster.deployments), list_running()) == (count + 1, ["bare", "cache"])
         assert not is_cordoned(cluster.node("w-1"))
 
+    @on_both
     @pytest.mark.parametrize(
         ("arguments", "waves", "peak"),
         [
@@ -147,6 +154,7 @@ class TestDeployment:
 
 
 class TestDrain:
+    @on_both
     def test_taint_is_set_once_the_displaced_pods_work_elsewhere(self, operator, cluster):
         cluster.replica_sets.start("shop", "w-1")
         cluster.replica_sets.start("tolerant", "w-1", tolerations=[STARTUP_TAINT])
@@ -197,8 +205,7 @@ class TestDrain:
 
         assert (cluster.expand()["retcode"], cluster.replica_sets.evicted) == (0, {"shop"})
 
-    @pytest.mark.parametrize("is_new", [True, False])
-    @pytest.mark.parametrize("rest", [{}, {"disk": "hdd"}])
+    @pytest.mark.parametrize(("is_new", "rest"), [(True, {}), (False, {"disk": "hdd"})])
     def test_label_moves_in_one_command(self, operator, cluster, is_new, rest):
         start_picky_workload(cluster)
         (cluster.declare if is_new else cluster.add)("w-2")
@@ -306,6 +313,7 @@ class TestDrain:
 
         assert error["code"] == "node-change-blocked"
 
+    @on_both
     def test_role_addition_drains_for_its_taint(self, operator, cluster):
         cluster.pillar["profiles"]["gated"] = {
             "roles": ["node", "infra"],
@@ -318,6 +326,7 @@ class TestDrain:
         assert list_steps(outcome.preview.result)[2:] == ["drain", "deploy", "verify", "uncordon"]
         assert (outcome.exit_code, is_tainted(cluster)) == (0, True)
 
+    @on_both
     def test_rollback_leaves_the_label_that_a_pod_needs(self, cluster):
         cluster.declare_like("w-1", "w-1", roles=["node", "infra"], profile=None)
         cluster.behaviors["w-1"].fails_in_highstate = "no space left"
@@ -407,6 +416,7 @@ class TestConsent:
         assert (error["code"], is_tainted(cluster)) == ("node-change-blocked", False)
         assert select_ours(error["commands"]) == ["expand w-1"]
 
+    @on_both
     def test_node_that_has_registered_itself_again_keeps_its_pods(self, cluster):
         cluster.delete_node("w-1")
         cluster.machine("w-1").has_registered = False

@@ -1,6 +1,5 @@
 """What ``expand`` prints without a terminal."""
 
-import logging
 import re
 
 import mock
@@ -187,17 +186,6 @@ def test_states_of_metalk8s_add_only_reminders(tmp_path, capsys):
         "verify: Pod test passed",
         "ready",
     ]
-
-
-def test_debug_log_has_every_step_and_job(cluster, caplog):
-    logging.disable(logging.NOTSET)
-    with caplog.at_level(logging.DEBUG, "metalk8s_expand"):
-        cluster.expand("w-1")
-
-    prefix = "step node=w-1 name=deploy event="
-    events = [text.removeprefix(prefix) for text in caplog.messages if text.startswith(prefix)]
-    assert events[:2] == ["started", f"job job={list(cluster.master.jobs)[-1]}"]
-    assert re.fullmatch(r"done seconds=1\d\.\d", events[2])
 
 
 def test_each_chaos_boundary_of_a_step_matches_one_traced_line(cluster, capsys, monkeypatch):

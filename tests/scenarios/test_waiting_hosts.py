@@ -9,9 +9,17 @@ import pytest
 
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.salt import cache
-from tests.simulation.cluster import METALK8S
+from tests.simulation import situations
+from tests.simulation.cluster import METALK8S, STANDALONE
 from tests.simulation.machines import MINION
 from tests.simulation.outcomes import select_ours
+
+on_both = pytest.mark.parametrize("operator", [METALK8S, STANDALONE], indirect=True)
+
+
+@pytest.fixture
+def operator(tmp_path, request):
+    return situations.create_operator(tmp_path, getattr(request, "param", METALK8S))
 
 
 @pytest.fixture
@@ -42,6 +50,7 @@ def prepare_like_0_7_0(site, name):
     )
 
 
+@on_both
 def test_host_waits_through_a_reboot_and_commands_that_only_read(operator, site):
     site.power_on("w-2")
     site.minions.asked.clear()
@@ -53,6 +62,7 @@ def test_host_waits_through_a_reboot_and_commands_that_only_read(operator, site)
     assert not any("w-2" in targets for targets, _, _ in site.minions.asked)
 
 
+@on_both
 def test_window_deploys_the_host_without_another_preparation(operator, site):
     assert operator.run("expand w-2").exit_code == 0
 
@@ -84,6 +94,7 @@ def test_another_machine_is_never_trusted(site, change, skip):
     assert is_waiting(site, "w-2")
 
 
+@on_both
 def test_copy_is_not_prepared_in_place_of_the_host(operator, site):
     site.machine("w-2").has_broken_minion = True
     assert site.expand("w-2")["retcode"]
@@ -120,7 +131,6 @@ def test_host_that_is_lost_during_its_job_is_not_trusted(operator, site):
     assert not site.keys.is_accepted("w-4")
 
 
-@pytest.mark.parametrize("operator", [METALK8S], indirect=True)
 def test_hosts_wait_again_after_a_refusal(operator, site):
     site.machine("w-2").conflict = "firewalld is running"
 
@@ -132,6 +142,7 @@ def test_hosts_wait_again_after_a_refusal(operator, site):
     assert not site.deployments
 
 
+@on_both
 def test_minion_that_does_not_start_is_installed_again(operator, site):
     site.machine("w-2").has_broken_minion = True
 
@@ -192,6 +203,7 @@ def test_host_of_0_7_0_is_deployed_as_it_is(operator, site):
     assert len(site.preparations) == 2
 
 
+@on_both
 @pytest.mark.parametrize("force", [False, True])
 def test_removal_frees_the_name_of_a_waiting_host(operator, site, force):
     machine = site.machine("w-2")

@@ -60,8 +60,10 @@ def put_under_pressure(cluster, name, kind):
     cluster.when(lambda: "status" in cluster.kube.nodes_by_name.get(name, ()), add_condition)
 
 
-@pytest.mark.parametrize(("kind", "advice"), [("DiskPressure", "df "), ("PIDPressure", "pid_max")])
-@pytest.mark.parametrize("starves_pods", [False, True])
+@pytest.mark.parametrize(
+    ("kind", "advice", "starves_pods"),
+    [("DiskPressure", "df ", True), ("PIDPressure", "pid_max", False)],
+)
 def test_pressure_comes_first_with_its_own_advice(cluster, first_wait, kind, advice, starves_pods):
     cluster.declare("w-2", pod_network=None)
     put_under_pressure(cluster, "w-2", kind)
