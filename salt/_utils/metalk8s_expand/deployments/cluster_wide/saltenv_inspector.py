@@ -14,7 +14,7 @@ from metalk8s_expand.deployments.metalk8s.adjustments.inspection import Adjustme
 from metalk8s_expand.deployments.metalk8s.adjustments.known_states import SAMPLE_NAME
 from metalk8s_expand.deployments.metalk8s.releases import is_known_release
 from metalk8s_expand.platform.enums import StrEnum
-from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.errors import ExpandError, UnreachableError
 from metalk8s_expand.platform.salt.saltenv import PREFIX, format_saltenv
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -67,7 +67,7 @@ def _inspect(
     sample = NodeSpec(SAMPLE_NAME, version, SAMPLE_ROLES, taints=())
     try:
         inspection = inspect_nodes(cluster, settings, [sample])[SAMPLE_NAME]
-    except UnreachableError as error:
+    except ExpandError as error:
         return _UNKNOWN, error.message
     adjustments = inspection.adjustments
     if adjustments.inspection_error:
