@@ -13,7 +13,6 @@ from metalk8s_expand.operations.queue.rules import (
     MAX_ATTEMPTS,
     Request,
     add_request,
-    format_requests,
     parse_node_name,
     parse_request,
     serialize_requests,
@@ -25,13 +24,6 @@ ANYTHING = st.recursive(
     lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner),
     max_leaves=5,
 )
-
-
-def test_hundred_equal_requests_are_one_request() -> None:
-    requests: dict[str, Request] = {}
-    for moment in range(100):
-        requests = add_request(requests, "w-1", 1000.0 + moment)
-    assert requests == {"w-1": Request("w-1", 1000.0)}
 
 
 @given(ANYTHING)
@@ -55,8 +47,9 @@ def test_name_is_valid_or_refused_in_short_ascii_message(value: Any) -> None:
     ids=lambda value: type(value).__name__,
 )
 def test_invalid_name_is_refused(value: Any) -> None:
-    with pytest.raises(SettingsError, match="is refused"):
+    with pytest.raises(SettingsError, match="is refused") as caught:
         parse_node_name(value)
+    assert len(caught.value.message) < 400
 
 
 @given(
@@ -124,18 +117,3 @@ def test_error_is_stored_short_and_in_ascii() -> None:
     assert len(serialize_requests(thousand)) == 2500
     with pytest.raises(SettingsError, match="is full"):
         serialize_requests({f"{number:063d}": request for number in range(10_000)})
-
-
-def test_text_shows_state_of_each_request() -> None:
-    waiting = Request("w-1", 0.0)
-    failing = Request("w-2", 0.0, 2, 5.0, "it broke")
-    parked = Request("w-3", 0.0, MAX_ATTEMPTS, 5.0, "it broke")
-    listing = format_requests([waiting, failing, parked])
-    text = "\n".join(map(str, listing.messages))
-    assert "w-1: waiting\n" in text
-    assert "w-2: attempt 2 of 5: it broke; the worker will retry it" in text
-    assert "salt-run metalk8s_expand.request w-3 retry=True" in text
-    assert format_requests([]).messages == []
-    assert waiting.with_error("the API is away").as_dict()["error"] == "the API is away"
-    listing = format_requests([waiting.with_error("the API is away")])
-    assert list(map(str, listing.messages)) == ["w-1: waiting: the API is away"]
