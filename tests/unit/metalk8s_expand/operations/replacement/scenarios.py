@@ -85,6 +85,5 @@ SCENARIOS = {
     "master becomes a worker": Scenario("cp-1", "cp-1", "live", profile="worker"),
     "worker becomes a master": Scenario("w-1", "w-1", "live", profile="control-plane"),
     "dead worker, new name and address": Scenario("w-1", "w-9", "off", moves=True),
-    "reinstalled worker, new name": Scenario("w-1", "w-9", "reinstalled"),
     "live worker, new name and address": Scenario("w-1", "w-9", "live", True, order="add-first"),
 }

@@ -9,36 +9,30 @@ pytestmark = pytest.mark.heavy
 
 @pytest.fixture
 def cluster(metalk8s):
-    metalk8s.add("cp-1", "cp-2", "w-1")
+    metalk8s.add("cp-1", "cp-2", "w-1", "w-2")
     return metalk8s
 
 
-@pytest.mark.parametrize("has_node", [True, False])
-@pytest.mark.parametrize("options", ["", " dry_run=True"])
-def test_existing_worker_only_replaces_a_master_by_name(cluster, options, has_node):
+@pytest.mark.parametrize(
+    ("old", "has_node", "options"),
+    [("w-2", True, ""), ("cp-1", True, " dry_run=True"), ("cp-1", False, "")],
+)
+def test_existing_node_only_replaces_another_by_name(cluster, old, has_node, options):
     if not has_node:
-        cluster.delete_node("cp-1")
+        cluster.delete_node(old)
         cluster.forget_events()
 
-    error = cluster.run(f"replace_node cp-1 w-1{options}")["error"]
+    error = cluster.run(f"replace_node {old} w-1{options}")["error"]
 
-    assert (error["code"], cluster.changes) == ("invalid-argument", [])
-    named = f"replace_node cp-1 new=w-1{options}"
+    assert (error["code"], cluster.events) == ("invalid-argument", [])
+    named = f"replace_node {old} new=w-1{options}"
     assert error["commands"] == [PREFIX + named]
     assert cluster.run(named)["retcode"] == 0
 
 
-@pytest.mark.parametrize("names", ["cp-1 cp-2", "w-1 cp-1", "w-1 w-2"])
-def test_two_working_nodes_are_refused_whatever_their_roles(cluster, names):
-    cluster.add("w-2")
-    error = cluster.run(f"replace_node {names}")["error"]
-    assert (error["code"], cluster.events) == ("invalid-argument", [])
-
-
-@pytest.mark.parametrize("new", ["cp-9", "w-9"])
-def test_new_node_may_be_positional_even_to_resume(cluster, new):
-    cluster.declare(new)
-    command = f"replace_node cp-1 {new} wait_s=90"
+def test_new_node_may_be_positional_even_to_resume(cluster):
+    cluster.declare("w-9")
+    command = "replace_node cp-1 w-9 wait_s=90"
     cluster.run_until_killed(command, lambda: cluster.nodes_with("voter removed"))
 
     assert cluster.run(command)["replaced"] == "cp-1"

@@ -7,6 +7,15 @@ from tests.unit.metalk8s_expand.operations.replacement.scenarios import SCENARIO
 
 pytestmark = pytest.mark.heavy
 
+# etcd's voters and the failures that it tolerates, at the start and after each half.
+STAGES = {
+    "live master, new name and address": [(3, 1), (4, 1), (3, 1)],
+    "live master, new address": [(3, 1), (2, 0), (3, 1)],
+    "reinstalled master, new name": [(3, 0), (2, 0), (3, 1)],
+    "master becomes a worker": [(3, 1), (2, 0), (2, 0)],
+    "live worker, new name and address": [(3, 1), (3, 1), (3, 1)],
+}
+
 
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_node_is_replaced_once(cluster, name):
@@ -19,6 +28,9 @@ def test_node_is_replaced_once(cluster, name):
     assert plan["retcode"] == 0, plan.get("error") or plan["refusal"]
     assert plan["order"] == scenario.order
     assert cluster.changes == before
+    if name in STAGES:
+        stages = [(each["etcd"]["voters"], each["etcd"]["failures"]) for each in plan["stages"]]
+        assert (stages, plan["expansion"]["pending_work"]) == (STAGES[name], {})
 
     report = cluster.run(f"{command} plan={plan['digest']}")
     assert report["retcode"] == 0, report.get("error") or report["notes"]

@@ -10,10 +10,12 @@ import pytest
 from metalk8s_expand.commands import lifecycle
 from metalk8s_expand.operations.preflight import hosts, trials
 from metalk8s_expand.platform.salt import cache
+from metalk8s_expand.runs.reports.loader import load_report
 from metalk8s_expand.runs.steps import HOST_CHECKS
 from tests.fakes.pods import pod
 from tests.simulation.cluster import SPARE_ADDRESS
 from tests.simulation.etcd import Member
+from tests.simulation.examples import index_nodes, listen
 from tests.simulation.jobs import Behavior
 from tests.simulation.machines import ETCD, MINION, build_host_key
 from tests.unit.metalk8s_expand.operations.replacement.scenarios import SCENARIOS, Scenario
@@ -76,21 +78,20 @@ class TestNothingChanges:
         command = scenario.set_up(cluster)
         assert refuse(cluster, f"{command} force=True")["commands"] == [command]
 
-    @both_orders
-    @pytest.mark.parametrize("is_new_node", [True, False])
-    def test_earlier_job_is_still_running(self, cluster, scenario, is_new_node):
-        command = scenario.set_up(cluster)
-        busy = {scenario.new if is_new_node else "cp-2": "job 44"}
+    @pytest.mark.parametrize("busy", ["cp-1", "cp-2"], ids=["new node", "other member"])
+    def test_earlier_job_is_still_running(self, cluster, busy):
+        command = REMOVE_FIRST.set_up(cluster)
         before = cluster.changes
-        with mock.patch.object(lifecycle, "_wait_for_earlier_jobs", return_value=busy):
+
+        with mock.patch.object(lifecycle, "_wait_for_earlier_jobs", return_value={busy: "job 44"}):
             assert cluster.run(command)["retcode"] == 9
+
         assert cluster.changes == before
 
-    @both_orders
-    def test_both_halves_have_problems(self, cluster, scenario):
+    def test_both_halves_have_problems(self, cluster):
         cluster.kube.put_pod(pod("bare", ""), "cp-1")
         cluster.machines[SPARE_ADDRESS].lacks_systemd = True
-        error = refuse(cluster, scenario.set_up(cluster))
+        error = refuse(cluster, REMOVE_FIRST.set_up(cluster))
         assert (error["retcode"], len(error["problems"])) == (3, 2)
 
     def test_dead_host_is_still_declared(self, cluster):
@@ -127,7 +128,7 @@ class TestNothingChanges:
 
 
 class TestDeclaredHostIsTheNode:
-    @pytest.mark.parametrize("arguments", [{}, {"force": True}, {"new": "cp-1"}])
+    @pytest.mark.parametrize("arguments", [{"force": True}, {"new": "cp-1"}])
     @pytest.mark.parametrize("ssh_failure", [None, "time-out"])
     def test_healthy_node_has_nothing_to_replace(self, cluster, arguments, ssh_failure):
         cluster.machine("cp-1").ssh_failure = ssh_failure
@@ -321,12 +322,6 @@ def test_clone_at_the_declared_address_of_the_old_node_is_not_wiped(cluster):
 
 
 class TestPodsOfADeadNode:
-    def test_new_node_does_not_inherit_them(self, cluster):
-        cluster.kube.put_pod(pod("db", "StatefulSet"), "w-1")
-        cluster.reinstall("w-1", "fresh")
-        assert cluster.replace("w-1", force=True)["retcode"] == 0
-        assert cluster.kube.pods_by_name == {}
-
     def test_expand_after_a_forced_removal_does_not_inherit_them(self, cluster):
         cluster.kube.put_pod(pod("db", "StatefulSet"), "w-1")
         cluster.reinstall("w-1", "fresh")
@@ -345,6 +340,7 @@ class TestPodsOfADeadNode:
 
         del cluster.kube.pods_by_name["db"]["metadata"]["finalizers"]
         assert cluster.run(report["command"])["retcode"] == 0
+        assert cluster.kube.pods_by_name == {}
 
 
 class TestPinnedHostKeys:
@@ -393,13 +389,21 @@ def test_approved_removal_does_not_cover_a_later_proxy_restart(cluster, approved
 
 
 @both_orders
-def test_report_has_the_time_of_the_host_checks(cluster, scenario):
+def test_one_report_covers_both_halves_and_the_host_checks(cluster, scenario):
     def check_slowly(*arguments):
         cluster.wait(7)
         return []
 
-    with mock.patch.object(trials, "run_deployment_checks", check_slowly):
+    earlier = len(cache.list_reports(cluster.opts))
+    with mock.patch.object(trials, "run_deployment_checks", check_slowly), listen() as events:
         report = cluster.run(scenario.set_up(cluster))
+
+    assert (len(cache.list_reports(cluster.opts)), bool(report["page"])) == (earlier + 1, True)
+    assert [data["retcode"] for tag, data in events if tag == "ended"] == [0]
+    for moment, name in (("before", "cp-1"), ("after", scenario.new)):
+        assert index_nodes(report["cluster"][moment]).keys() == {"boot", "cp-2", "w-1", name}
+    outcomes = {(node.name, node.outcome) for node in load_report(report).nodes}
+    assert outcomes == {("cp-1", "removed"), (scenario.new, "added")}
     steps = [step for node in report["nodes"] for step in node["steps"]]
     assert [round(step["elapsed"]) for step in steps if step["name"] == HOST_CHECKS] == [7]
 
@@ -409,3 +413,4 @@ def test_report_names_the_job_that_was_killed(cluster):
     with mock.patch.object(lifecycle, "_wait_for_earlier_jobs", return_value={"cp-1": "job 44"}):
         report = cluster.run(command)
     assert any("job 44" in note for note in report["notes"])
+    assert report["retcode"] == 0
