@@ -7,6 +7,7 @@ from metalk8s_expand.cluster.nodes.cordon import is_cordoned
 from tests.results import read_deployment
 from tests.simulation import situations
 from tests.simulation.cluster import METALK8S, SPARE_ADDRESS
+from tests.simulation.examples import show
 from tests.simulation.outcomes import select_ours
 
 pytestmark = pytest.mark.heavy
@@ -237,7 +238,9 @@ def test_skipped_pod_test_is_suggested_for_the_new_node_only(cluster):
     [untested] = cluster.expand("w-8", probe=False)["untested_details"]
 
     assert select_ours(untested["commands"]) == ["health w-8 probe=True"]
+    assert "health w-8 probe=True" in show(cluster, "report")
     assert cluster.run(*untested["commands"])["healthy"]
+    assert cluster.expand("w-8", probe=False)["untested"] == []
 
 
 def test_health_suggests_a_valid_command_for_a_running_voter_without_a_node(operator, cluster):

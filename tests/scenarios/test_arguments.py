@@ -137,6 +137,25 @@ def test_advice_fits_a_word_without_a_name(cluster, function, word, advice):
 
 
 @pytest.mark.parametrize(
+    ("options", "retcode"),
+    [
+        ({"output_file": "dry_run=True"}, 2),
+        ({"log_file": "/var/log/salt/test=True"}, 2),
+        ({"output": "confirm=True"}, 2),
+        ({"profiling_path": "worker"}, 2),
+        ({"output_file": "date=today.json", "profiling_path": "/tmp/stats"}, 0),
+    ],
+)
+def test_argument_that_an_option_of_salt_run_has_taken_is_rejected(cluster, options, retcode):
+    cluster.add()
+    cluster.opts.update({"__cli": "salt-run", "fun": "metalk8s_expand.remove_node"})
+    cluster.opts.update({"output": "json", **options})
+
+    assert cluster.remove("w-1")["retcode"] == retcode
+    assert cluster.is_removed("w-1") == (retcode == 0)
+
+
+@pytest.mark.parametrize(
     ("options", "error"),
     [
         ({"kubeconfig": "/nonexistent"}, (4, "kubeconfig-unreadable")),

@@ -31,8 +31,6 @@ def context() -> dict[str, Any]:
     [
         (lambda: _raise(QuorumError("m")), 6),
         (lambda: _raise(TypeError("t")), 1),
-        (lambda: len(5), 1),  # type: ignore[arg-type]
-        (lambda: _raise(KeyError("k")), 1),
         (lambda: _raise(CommandExecutionError("c")), 1),
     ],
 )

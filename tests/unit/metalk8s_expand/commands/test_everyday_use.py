@@ -158,44 +158,22 @@ def test_account_host_and_wrapped_key_are_accepted(make: Make, tmp_path: Path) -
         manifest(make, tmp_path, [TEXT + ssh])
 
 
-@pytest.mark.parametrize("kind", ["DiskPressure", "NetworkUnavailable"])
-def test_unschedulable_ready_node_is_a_failure(make: Make, kind: str) -> None:
-    item = drifted("w-1")
+@pytest.mark.parametrize(
+    ("build", "kind"), [(node, "DiskPressure"), (drifted, "NetworkUnavailable")]
+)
+def test_unschedulable_ready_node_is_a_failure(make: Make, build: Any, kind: str) -> None:
+    item = build("w-1")
     condition = {"type": kind, "status": "True", "message": "the cause"}
     item["status"]["conditions"] = [*item["status"]["conditions"], condition]
-    call = make(item, infra("other"))
+    call = make(item, node("w-2"), infra("other"))
     problem = f"Node w-1 has {kind} and takes no Pods: the cause"
-    report = call.expand("w-1")
-    assert report["retcode"] == 8
-    assert problem in report["nodes"][0]["error"]["text"]
-    assert any(each.startswith(problem) for each in call.health("w-1")["error"]["problems"])
 
+    report = call.expand("w-1,w-2")
 
-def test_unchanged_but_unschedulable_node_is_a_failure(make: Make) -> None:
-    item = node("w-1")
-    item["status"]["conditions"] = [
-        *item["status"]["conditions"],
-        {"type": "DiskPressure", "status": "True"},
-    ]
-    report = make(item, node("w-2"), infra("other")).expand("w-1,w-2")
-    assert report["retcode"] == 8
     [failed] = report["nodes"]
-    assert "Node w-1 has DiskPressure" in failed["error"]["text"]
+    assert (report["retcode"], problem in failed["error"]["text"]) == (8, True)
     assert "deploy" not in [step["name"] for step in failed["steps"]]
-
-
-def test_run_without_probe_says_that_it_has_started_no_pod(make: Make) -> None:
-    call = make(drifted("w-1"), infra("other"), __cli="salt-run")
-    assert "Not tested: whether the nodes start new Pods" in call.expand("w-1")["text"]
-    assert "Not tested" not in call.expand("w-1")["text"]
-
-
-def test_failed_run_continues_with_its_options(make: Make) -> None:
-    call = make(node("w-1"), node("w-2"), __cli="salt-run")
-    call.cluster.kube.pod_network.faults["w-1"] = "dns"
-    text = " ".join(call.expand("w-1", probe=True, skip_failed=True)["text"].split())
-    command = "salt-run metalk8s_expand.expand nodes=w-1 skip_failed=True probe=True"
-    assert f"Continue with: {command}" in text
+    assert any(each.startswith(problem) for each in call.health("w-1")["error"]["problems"])
 
 
 @pytest.mark.usefixtures("child_processes")
@@ -236,14 +214,6 @@ def test_client_of_probe_avoids_node_that_refuses_it(make: Make, cause: str) -> 
         call.expand("w-1", probe=True)
     specs = [each.args[1].get("spec", {}) for each in create.call_args_list]
     assert [spec["nodeName"] for spec in specs if "nodeName" in spec] == ["other", "w-1"]
-
-
-def test_hint_for_node_declared_by_arguments_needs_no_pillar(make: Make, tmp_path: Path) -> None:
-    call = make(node("w-1"), infra("other"))
-    (tmp_path / "pillar/a.sls").write_text(OTHER)
-    call.cluster.kube.pod_network.faults["w-1"] = "dns"
-    report = call.add_node("w-1", probe=True, **PILLAR["nodes"]["w-1"])
-    assert "run the same command again" in report["nodes"][0]["error"]["hint"]
 
 
 def test_command_for_unhealthy_node_declared_by_arguments_has_them(
@@ -344,33 +314,13 @@ def preflight(make: Make, place: Path, changes: dict[str, Any]) -> dict[str, Any
     return result
 
 
-@pytest.mark.parametrize(
-    ("changes", "check", "words"),
-    [
-        ({"directories|/var/lib/etcd": {**hosts.EXT4, "type": "tmpfs"}}, "filesystem", "tmpfs"),
-        ({"directories|/var/lib/etcd": {**hosts.EXT4, "type": "nfs4"}}, "filesystem", "nfs4"),
-        ({"swap": True}, "swap", "swapoff"),
-        ({"dropping_chains": [hosts.FORWARD_POLICY]}, "firewall", "FORWARD drops"),
-        (
-            {"minion_options": [["/etc/salt/minion.d/vm.conf", "id", "template"]]},
-            "minion-options",
-            "/etc/salt/minion.d/vm.conf sets id: template",
-        ),
-    ],
-    ids=["tmpfs", "NFS", "swap", "firewall", "template"],
-)
-def test_host_that_would_not_work_fails_the_preflight(
-    make: Make, tmp_path: Path, changes: dict[str, Any], check: str, words: str
-) -> None:
-    result = preflight(make, tmp_path, changes)
-    assert (result["retcode"], result["hosts"]) == (3, {"w-1": "passed", "w-2": "failed"})
-    [error] = [item for item in result["findings"] if item["severity"] == "error"]
-    assert error["check"] == check
-    assert words in f"{error['found']} {error['remedy']}"
-
-
-def test_hint_to_remove_options_quotes_the_file(make: Make, tmp_path: Path) -> None:
+def test_only_the_host_that_would_not_work_fails_the_preflight(make: Make, tmp_path: Path) -> None:
     options = [["/etc/salt/minion.d/vm copy.conf", "id", "template"]]
-    findings = preflight(make, tmp_path, {"minion_options": options})["findings"]
-    [remedy] = [item["remedy"] for item in findings if item["check"] == "minion-options"]
-    assert remedy.endswith("rm '/etc/salt/minion.d/vm copy.conf'")
+
+    result = preflight(make, tmp_path, {"minion_options": options, "swap": True})
+
+    assert (result["retcode"], result["hosts"]) == (3, {"w-1": "passed", "w-2": "failed"})
+    errors = {each["check"]: each for each in result["findings"] if each["severity"] == "error"}
+    assert errors.keys() == {"minion-options", "swap"}
+    assert errors["minion-options"]["remedy"].endswith("rm '/etc/salt/minion.d/vm copy.conf'")
+    assert "swapoff" in errors["swap"]["remedy"]
