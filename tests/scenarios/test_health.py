@@ -25,7 +25,7 @@ from tests.simulation.examples import (
     run,
     show,
 )
-from tests.simulation.machines import KUBELET, MINION
+from tests.simulation.machines import API_SERVER, KUBELET, MINION
 
 CERTIFICATES = "metalk8s_expand_host.certificates"
 DAY = 86_400
@@ -117,6 +117,18 @@ def test_selection_covers_and_counts_only_its_nodes(cluster):
     assert check(cluster, "w-3")["error"]["hint"].endswith(f"{PREFIX}expand w-3")
 
 
+def test_prepared_hosts_are_listed_and_no_problem(cluster):
+    cluster.declare("cp-1", "w-3")
+    cluster.prepare("cp-1")
+    assert list_problems(check(cluster)) == [("node-not-registered", "w-3")]
+
+    cluster.prepare()
+
+    result = check(cluster)
+    assert (result["healthy"], result["prepared"]) == (True, ["cp-1", "w-3"])
+    assert "cp-1, w-3" in show(cluster, "health")
+
+
 class TestUndeclaredNodes:
     def test_node_that_is_not_ready_is_a_problem(self, cluster):
         del cluster.pillar["nodes"]["w-2"]
@@ -130,6 +142,20 @@ class TestUndeclaredNodes:
         result = check(cluster)
 
         assert (result["healthy"], "other" in result["untested"][-1]) == (True, True)
+
+    def test_member_on_a_worker_is_a_problem(self, cluster):
+        cluster.install("w-3", "node", "etcd")
+        del cluster.node("w-3")["metadata"]["labels"]["node-role.kubernetes.io/etcd"]
+
+        assert list_problems(check(cluster)) == [("member-without-node", "w-3")]
+
+    def test_bootstrap_node_is_checked_by_name(self, cluster):
+        cluster.declare("w-3")
+        assert check(cluster, "boot")["healthy"]
+
+        cluster.stop_kubelet("boot")
+
+        assert list_problems(check(cluster, "boot")) == [("node-not-ready", "boot")]
 
     def test_controllers_of_the_bootstrap_node_are_checked(self, cluster):
         pods = cluster.kube.objects["/api/v1/namespaces/kube-system/pods"]
@@ -153,6 +179,16 @@ class TestApiServers:
 
         assert result["overview"]["api_servers"]["missing"] == ["boot"]
         assert ["boot" in problem for problem in result["error"]["problems"]] == [True]
+
+    def test_one_that_refuses_connections_does_not_count_as_serving(self, cluster):
+        cluster.add("cp-1", "cp-2")
+        cluster.stop("cp-1", API_SERVER)
+        lingering = {"endpoints": [{"addresses": [cluster.addresses["cp-1"]]}]}
+        cluster.kube.put_slice("default", "kubernetes", lingering)
+
+        servers = check(cluster)["overview"]["api_servers"]
+
+        assert (servers["answering"], servers["missing"]) == (["boot", "cp-2"], ["cp-1"])
 
     def test_one_may_serve_at_any_address_of_its_node(self, cluster):
         address = {"type": "InternalIP", "address": "2001:db8::2"}

@@ -73,12 +73,6 @@ class TestNodes:
         assert text.index("3 of 5 ready") < text.index("w-4 node not registered")
         assert "kubelet-client 2027-01-01T00:00:00Z 300" in text
 
-    def test_no_minion_is_asked_without_certificates(self, cluster):
-        cluster.minions.asked.clear()
-
-        assert read_status(cluster, "certificates=False")["certificates"] == {}
-        assert cluster.minions.asked == []
-
     def test_undeclared_node_with_our_cordon_has_a_command_that_works(self, cluster):
         """``expand`` rejects its name, and the cordon may be that of an abandoned replacement."""
         cluster.declare("w-3")
@@ -339,7 +333,7 @@ class TestPreparedHosts:
 
         host = {"version": cluster.version, "roles": ["node"], "address": cluster.addresses["w-3"]}
         assert result["prepared_hosts"] == {"w-3": {**host, "complete": True, "outdated": None}}
-        assert result["nodes"]["w-3"]["state"] == "not registered"
+        assert (result["nodes"]["w-3"]["state"], result["certificates"]) == ("not registered", {})
         assert (self.list_prepared(cluster), cluster.minions.asked) == (["w-3"], [])
 
     @pytest.mark.parametrize(

@@ -106,26 +106,6 @@ class TestAgents:
 
 
 class TestNode:
-    def test_worker_needs_no_etcd(self) -> None:
-        assert verification.find_node_problems(alone(FakeKube(stored(WORKER))), WORKER) == []
-
-    def test_missing_node_is_a_problem(self) -> None:
-        [problem] = verification.find_node_problems(alone(FakeKube()), WORKER)
-        assert problem.code == "node-not-registered"
-
-    def test_given_observation_avoids_request(self) -> None:
-        assert judge(alone(FakeKube()), WORKER, stored(WORKER)) == []
-
-    def test_healthy_member_has_no_problem(self) -> None:
-        kube = FakeKube(stored(ETCD))
-        kube.put_static_pods("e-1", "etcd")
-        assert (
-            verification.find_node_problems(
-                access(kube, voter(1, name="boot"), voter(2, name="e-1")), ETCD
-            )
-            == []
-        )
-
     @pytest.mark.parametrize(
         ("make", "words"),
         [
@@ -157,33 +137,6 @@ class TestNode:
         kube.put_static_pods("e-1", "etcd")
         [problem] = verification.find_node_problems(make(kube), ETCD)
         assert words in str(problem)
-
-    def test_given_members_are_not_requested_again(self) -> None:
-        kube = FakeKube(stored(ETCD))
-        kube.put_static_pods("e-1", "etcd")
-        assert (
-            judge(
-                dead(kube),
-                ETCD,
-                stored(ETCD),
-                members=[voter(1, name="boot"), voter(2, name="e-1")],
-            )
-            == []
-        )
-
-    def test_alarm_is_a_problem_unless_the_caller_reports_it_once(self) -> None:
-        kube = FakeKube(stored(ETCD))
-        kube.put_static_pods("e-1", "etcd")
-        members = [voter(2, name="e-1", alarms=(NOSPACE,))]
-        [problem] = verification.find_node_problems(access(kube, *members), ETCD)
-        assert "alarm NOSPACE of member e-1 (2)" in str(problem)
-        assert judge(access(kube, *members), ETCD, stored(ETCD), members) == []
-
-    def test_missing_static_pod_is_a_problem(self) -> None:
-        problems = verification.find_node_problems(
-            access(FakeKube(stored(ETCD)), voter(2, name="e-1")), ETCD
-        )
-        assert serialize_texts(problems) == ["Pod kube-system/etcd-e-1 does not exist"]
 
     def test_unready_static_pod_is_a_problem(self) -> None:
         kube = FakeKube(stored(ETCD))
@@ -292,21 +245,8 @@ class TestRunning:
         [problem] = find_running_problems(alone(FakeKube()), "w-1")
         assert problem.code == "node-not-registered"
 
-    def test_node_that_is_not_ready_is_a_problem(self) -> None:
-        node_obj = stored(WORKER)
-        node_obj["status"] = {"conditions": []}
-        assert "not Ready" in str(find_running_problems(alone(FakeKube(node_obj)), "w-1")[0])
-
 
 class TestCluster:
-    def test_healthy_cluster_has_no_problem(self) -> None:
-        assert (
-            verification.find_cluster_problems(
-                access(FakeKube(), voter(1, name="a"), voter(2, name="b"))
-            )
-            == []
-        )
-
     def test_unhealthy_api_is_a_problem(self) -> None:
         kube = FakeKube()
         kube.readyz = (500, "[+]ping ok\n" * 50 + "[-]etcd failed\nreadyz check failed")

@@ -3,13 +3,8 @@
 import pytest
 
 from tests.simulation.cluster import SPARE_ADDRESS
-from tests.simulation.machines import API_SERVER
 
 pytestmark = pytest.mark.heavy
-
-
-def list_problems(result):
-    return [(each["code"], each["node"]) for each in result["error"]["problem_details"]]
 
 
 @pytest.mark.parametrize("registers_itself", [False, True])
@@ -28,12 +23,6 @@ def test_master_whose_node_was_deleted_is_no_worker(metalk8s, node_roles, regist
     assert metalk8s.machine("w-1").history == ["wiped", "installed"]
 
 
-def test_health_names_a_member_on_a_worker(metalk8s):
-    metalk8s.install("w-1", "node", "etcd")
-    del metalk8s.node("w-1")["metadata"]["labels"]["node-role.kubernetes.io/etcd"]
-    assert list_problems(metalk8s.call("health")) == [("member-without-node", "w-1")]
-
-
 @pytest.mark.parametrize("command", ["remove_node w-1", "replace_node w-1 new=w-2"])
 def test_command_fails_until_its_wipe_is_finished(metalk8s, command):
     metalk8s.add("w-1", "w-2")
@@ -47,36 +36,6 @@ def test_command_fails_until_its_wipe_is_finished(metalk8s, command):
 
     machine.ssh_failure = None
     assert (metalk8s.run(command)["retcode"], machine.is_wiped) == (0, True)
-
-
-def test_health_lists_prepared_hosts(metalk8s):
-    metalk8s.declare("cp-1", "w-1")
-    metalk8s.prepare("cp-1")
-    assert list_problems(metalk8s.call("health")) == [("node-not-registered", "w-1")]
-
-    metalk8s.prepare()
-    result = metalk8s.call("health")
-    assert (result["healthy"], result["prepared"]) == (True, ["cp-1", "w-1"])
-    metalk8s.opts["__cli"] = "salt-run"
-    assert "cp-1, w-1" in metalk8s.call("health")["text"]
-
-
-def test_health_checks_the_bootstrap_node_by_name(metalk8s):
-    metalk8s.declare("w-1")
-    assert metalk8s.call("health", "boot")["healthy"]
-    metalk8s.stop_kubelet("boot")
-    assert list_problems(metalk8s.call("health", "boot")) == [("node-not-ready", "boot")]
-
-
-def test_api_server_that_refuses_connections_does_not_count_as_serving(metalk8s):
-    metalk8s.add("cp-1", "cp-2")
-    metalk8s.stop("cp-1", API_SERVER)
-    lingering = {"endpoints": [{"addresses": [metalk8s.addresses["cp-1"]]}]}
-    metalk8s.kube.put_slice("default", "kubernetes", lingering)
-
-    servers = metalk8s.call("health")["overview"]["api_servers"]
-
-    assert (servers["answering"], servers["missing"]) == (["boot", "cp-2"], ["cp-1"])
 
 
 def test_removal_plan_omits_roles_that_are_only_declared(metalk8s):
