@@ -84,9 +84,3 @@ def test_file_name_of_a_state_gets_a_hint(cluster):
 
     assert problem["code"] == "sls-not-found"
     assert "write sls=patch," in problem["message"]
-
-
-def test_skipped_node_is_printed_once(cluster):
-    text = print_output(cluster, "reboot_node w-1,cp-1 window_s=30")
-
-    assert text.count("skipped: ") == 1

@@ -9,8 +9,8 @@ import pytest
 from metalk8s_expand.platform.console.salt_output import LAUNCHER_VARIABLE
 from metalk8s_expand.runs.reports import storage
 from tests.simulation import situations
-from tests.simulation.cluster import METALK8S
-from tests.simulation.examples import show
+from tests.simulation.cluster import METALK8S, PREFIX
+from tests.simulation.examples import TERMINAL_WITH_JSON, show
 
 pytestmark = pytest.mark.heavy
 
@@ -48,14 +48,17 @@ def test_page_is_named_after_its_operation(cluster, command, title):
 def test_page_has_the_commands_of_the_launcher(cluster, monkeypatch):
     cluster.declare("w-2", fails_in_highstate="no space left")
     monkeypatch.setenv(LAUNCHER_VARIABLE, "1")
-    page = read_page(cluster.run("expand w-2"))
+    cluster.opts.update(TERMINAL_WITH_JSON)
+    report = cluster.run("expand w-2")
+    page = read_page(report)
 
     assert "<code>metalk8s-expand expand w-2</code>" in page
     assert "<code>metalk8s-expand salt-run jobs.lookup_jid " in page
-    assert "salt-run metalk8s_expand" not in page
+    assert "salt-run metalk8s_expand" not in page + str(report)
     # The JSON keeps the form of salt-run, for any other reader.
     monkeypatch.delenv(LAUNCHER_VARIABLE)
     assert "metalk8s-expand expand" not in cluster.call("report", format="html", content=True)
+    assert cluster.call("report")["command"] == f"{PREFIX}expand w-2"
 
 
 def test_killed_run_has_no_exit_code_or_duration(cluster):
@@ -75,4 +78,4 @@ def test_skipped_node_is_listed_once(cluster):
 
     text = show(cluster, "reboot_node w-1,w-2 window_s=1")
 
-    assert text.count("closed") == 1
+    assert text.count("closed") == text.count("skipped: ") == 1

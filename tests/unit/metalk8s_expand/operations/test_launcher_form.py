@@ -1,7 +1,5 @@
 """Under the ``metalk8s-expand`` launcher, suggested commands work on the bootstrap host."""
 
-import json
-
 import pytest
 
 from bundle import launcher
@@ -48,13 +46,3 @@ def test_plan_has_the_same_digest_in_both_forms(metalk8s):
     metalk8s.opts["__cli"] = "salt-run"
 
     assert f"metalk8s-expand expand plan={digest[:12]}" in metalk8s.plan()["text"]
-
-
-def test_stored_report_keeps_the_salt_run_form(metalk8s, monkeypatch):
-    metalk8s.declare("w-1")
-    metalk8s.opts.update({"__cli": "salt-run", "output": "json"})
-    assert "salt-run metalk8s_expand." not in json.dumps(metalk8s.expand())
-
-    monkeypatch.delenv(launcher.LAUNCHER_VARIABLE)
-
-    assert metalk8s.call("report")["command"] == "salt-run metalk8s_expand.expand"
