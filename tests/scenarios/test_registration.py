@@ -4,6 +4,7 @@ import mock
 import pytest
 import yaml
 
+from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_us
 from tests.simulation.examples import (
     NODES,
     ROLE_PREFIX,
@@ -38,9 +39,11 @@ def test_register_creates_a_cordoned_node_once(cluster):
 
     preview = run(cluster, "register w-3 dry_run=True")
 
-    assert (bool(preview["changes"]), cluster.changes) == (True, [])
+    assert preview["changes"] == [{"path": "Node", "found": None, "wanted": "created and cordoned"}]
+    assert cluster.changes == []
     assert {**cluster.run("register w-3"), "dry_run": True} == preview
     assert cluster.node("w-3")["spec"]["unschedulable"] is True
+    assert is_cordoned_by_us(cluster.node("w-3"))
     assert cluster.run("register w-3") == {"node": "w-3", "changes": []}
 
 

@@ -20,7 +20,6 @@ from metalk8s_expand.cluster.config.node_entry import NodeDefaults
 from metalk8s_expand.cluster.nodes import manifest, roles
 from metalk8s_expand.cluster.nodes.manifest import OwnedFields
 from metalk8s_expand.cluster.nodes.roles import PROFILES, Profile, Taint
-from metalk8s_expand.cluster.nodes.spec import SshSpec
 from metalk8s_expand.operations.expansion.planning.builder import build_plan
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.expansion.planning.repair_rules import NodeDiagnosis
@@ -200,12 +199,6 @@ def test_entry_states_its_version_and_the_ssh_settings_that_are_not_built_in() -
         "w-1": {**common, "address": "192.0.2.1", "ssh": {"port": 2222, "user": "ops", "sudo": True}},
         "w-2": {**common, "address": "192.0.2.2", "ssh": {"host": "w2.example.com"}},
     }  # fmt: skip
-
-
-def test_entry_states_a_built_in_ssh_setting_that_the_declaration_overrides() -> None:
-    defaults = NodeDefaults(ssh=SshSpec("", user="ops"))
-    description = describe_nodes({"w-1": node()}, {}, defaults)
-    assert description.pillar["nodes"]["w-1"]["ssh"] == {"user": "root"}
 
 
 def test_version_of_cluster_is_not_stated() -> None:

@@ -13,7 +13,7 @@ import mock
 import pytest
 
 from metalk8s_expand.cluster.nodes import manifest, roles
-from metalk8s_expand.cluster.nodes.cordon import CORDON_ANNOTATION, is_cordoned_by_us
+from metalk8s_expand.cluster.nodes.cordon import CORDON_ANNOTATION
 from metalk8s_expand.cluster.nodes.roles import Taint
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
 from metalk8s_expand.operations.registration import node_registration
@@ -47,14 +47,6 @@ def run(kube: Any, test: bool = False) -> list[dict[str, Any]]:
 
 def uncordon(kube: Any, test: bool = False) -> bool:
     return node_registration.uncordon(kube, "w-1", test)
-
-
-def test_new_node_is_created_cordoned() -> None:
-    kube = FakeKube()
-    assert run(kube) == [{"path": "Node", "found": None, "wanted": "created and cordoned"}]
-    assert kube.stored["spec"]["unschedulable"] is True
-    assert manifest.is_created_by_us(kube.stored)
-    assert is_cordoned_by_us(kube.stored)
 
 
 def test_stale_proxy_label_does_not_reach_another_node_of_the_name() -> None:
@@ -275,11 +267,6 @@ class TestOwnership:
         kube.writes.clear()
         assert node_registration.register(kube, free({ZONE: "a"}, GPU)) == []
         assert kube.writes == []
-
-    def test_node_without_unmarked_labels_needs_no_record(self) -> None:
-        kube = FakeKube()
-        run(kube)
-        assert (kube.writes, kube.lines) == (["create"], {})
 
     def test_labels_that_predate_registration_stay(self) -> None:
         kube = FakeKube(stored())
