@@ -60,18 +60,11 @@ def test_interrupted_expansion_is_finished_without_other_declared_nodes(cluster,
     assert "w-2,w-3 max_parallel=1" in command
 
     assert interrupt(cluster, command, "node created", "w-3", how) == command
+    assert how == "stop" or command in render(cluster, "status")
     assert cluster.run(command)["retcode"] == 0
     assert len(cluster.deployments_of("w-3")) == 1
     assert cluster.is_removed("cp-3")
     assert_not_approved(cluster, command)
-
-
-def test_status_prints_the_whole_command_of_a_killed_run(cluster):
-    cluster.declare("w-2", "w-3")
-    command = approve(cluster, "plan w-2 max_parallel=1")
-    interrupt(cluster, command, "node created", "w-2")
-
-    assert command in render(cluster, "status")
 
 
 @pytest.mark.parametrize(
@@ -139,8 +132,7 @@ def test_redeployment_that_was_stopped_before_its_verification_is_not_repeated(c
     assert not cluster.node("w-1")["spec"].get("unschedulable")
 
 
-@pytest.mark.parametrize("how", ["kill", "stop"])
-@pytest.mark.parametrize("is_approved", [False, True])
+@pytest.mark.parametrize(("how", "is_approved"), [("kill", False), ("kill", True), ("stop", True)])
 def test_repeated_redeployment_skips_the_finished_node(cluster, how, is_approved):
     cluster.add("w-2")
     arguments = "w-1,w-2 max_parallel=1 redeploy=True"

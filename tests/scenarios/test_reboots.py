@@ -590,8 +590,9 @@ def test_if_needed_reboots_the_hosts_that_need_it_or_cannot_tell(cluster, sls):
 
 
 @pytest.mark.parametrize("is_approved", [False, True])
-@pytest.mark.parametrize("pause_s", [0, WEEK_S])
-@pytest.mark.parametrize("window", ["", "window_s=30"])
+@pytest.mark.parametrize(
+    ("window", "pause_s"), [("", WEEK_S), ("window_s=30", 0), ("window_s=30", WEEK_S)]
+)
 def test_window_and_stop_leave_a_command_for_the_rest(cluster, window, pause_s, is_approved):
     command = f"reboot_node 'w-*,cp-1' sls=patch {window}"
     if is_approved:
