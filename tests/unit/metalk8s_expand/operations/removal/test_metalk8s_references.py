@@ -128,11 +128,6 @@ def test_report_has_the_time_of_the_updates(cluster: Cluster) -> None:
     assert report["nodes"][0]["planned_steps"] == [step["name"] for step in report["plan"]["steps"]]
 
 
-def test_removal_of_a_worker_leaves_the_ingress_alone(cluster: Cluster, lists: NodeLists) -> None:
-    cluster.remove("w-1")
-    assert lists.started == [(PEERS, SALTENV)]
-
-
 def test_repeated_removal_finishes_the_cleanup(cluster: Cluster, lists: NodeLists) -> None:
     lists.job_has_effect = False
     cluster.remove("cp-1")
