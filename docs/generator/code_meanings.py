@@ -360,7 +360,7 @@ MEANINGS = {
     "node-deleted": "The Node was deleted during the run.",
     "node-drift": "The Node's roles, labels or taints differ from its declaration.",
     "node-failed": "The node has failed in the run that `status` shows.",
-    "node-has-finalizers": "The Node has finalizers, which its deletion will wait for.",
+    "node-has-finalizers": "The Node had finalizers. Only reports up to 0.7.0 have this note.",
     "node-in-progress": "The run that `status` shows is working on the node.",
     "node-is-alive": (
         "The removal is refused or stopped because the node shows a sign of life, although its"
