@@ -31,7 +31,6 @@ from metalk8s_expand.platform.salt.in_process.runners import protect_events_from
 log = logging.getLogger(__name__)
 
 Function = Callable[..., Any]
-Opts = Mapping[str, Any]
 StateResult = dict[str, Any]
 # Receives the name of a function that has failed, its arguments and the error.
 FailureHandler = Callable[[str, Mapping[str, object], ExpandError], None]
@@ -47,7 +46,7 @@ GC_THRESHOLDS = (50_000, 2, 2)
 
 def runner_boundary(
     get_context: Callable[[], MutableMapping[str, Any]],
-    get_opts: Callable[[], Opts] = dict,
+    get_opts: Callable[[], Mapping[str, Any]] = dict,
     read_only: bool = False,
     on_failure: FailureHandler = lambda name, arguments, error: None,
 ) -> Callable[[Function], Function]:
@@ -84,7 +83,7 @@ def runner_boundary(
 
 
 def _call_runner_function(
-    opts: Opts,
+    opts: Mapping[str, Any],
     function: Function,
     args: tuple[object, ...],
     arguments: Mapping[str, object],
@@ -118,7 +117,7 @@ def _call_runner_function(
     return result
 
 
-def convert_exception(opts: Opts, error: Exception, operation: str) -> ExpandError:
+def convert_exception(opts: Mapping[str, Any], error: Exception, operation: str) -> ExpandError:
     if isinstance(error, ExpandError):
         return error
     description = tracebacks.record(error)
@@ -133,7 +132,7 @@ def convert_exception(opts: Opts, error: Exception, operation: str) -> ExpandErr
     return ExpandError(message, code="salt-error", hint="read the master's log")
 
 
-def _prepare_process(opts: Opts) -> None:
+def _prepare_process(opts: Mapping[str, Any]) -> None:
     protect_events_from_forks()
     if terminal.is_salt_run(opts):
         salt_output.hide_resource_warnings()
@@ -169,13 +168,13 @@ def drop_salt_kwargs(kwargs: Mapping[str, Any]) -> dict[str, Any]:
     return {k: value for k, value in kwargs.items() if not k.startswith("__") and value != OMITTED}
 
 
-def is_called_by_operator(opts: Opts) -> bool:
+def is_called_by_operator(opts: Mapping[str, Any]) -> bool:
     """This is False for a reactor, for salt-api, and in ``salt-run state.orchestrate``."""
     typed_function = str(opts.get("fun") or FUNCTION_PREFIX)
     return terminal.is_salt_run(opts) and typed_function.startswith(FUNCTION_PREFIX)
 
 
-def prints_for_terminal(opts: Opts) -> bool:
+def prints_for_terminal(opts: Mapping[str, Any]) -> bool:
     return salt_output.uses_default_outputter(opts) and is_called_by_operator(opts)
 
 

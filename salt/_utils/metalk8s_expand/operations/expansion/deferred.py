@@ -39,7 +39,6 @@ from metalk8s_expand.runs.output.progress import WaitNotice
 from metalk8s_expand.runs.reports.report import PhaseLog, PhaseName
 from metalk8s_expand.runs.steps import StepName
 
-KUBECTL = f"kubectl --namespace {SYSTEM_NAMESPACE}"
 CONTROLLER_MANAGER = "kube-controller-manager"
 RETRY_ANNOTATION = "metalk8s-expand.scality.com/retried"
 MAX_REASON_LENGTH = 500
@@ -139,7 +138,10 @@ class DeferredWorkRunner:
             "the Pods of the DaemonSets",
             CREATION_TIMEOUT_S,
             POLL_INTERVAL_S,
-            hint=Hint("find the cause: ", Command(f"{KUBECTL} describe daemonsets")),
+            hint=Hint(
+                "find the cause: ",
+                Command(f"kubectl --namespace {SYSTEM_NAMESPACE} describe daemonsets"),
+            ),
             error=error,
             code="daemon-set-pods-missing",
         )
@@ -222,7 +224,10 @@ class DeferredWorkRunner:
             f"{pod} to restart",
             RESTART_TIMEOUT_S,
             POLL_INTERVAL_S,
-            hint=Hint("find the cause: ", Command(f"{KUBECTL} describe pod {pod}")),
+            hint=Hint(
+                "find the cause: ",
+                Command(f"kubectl --namespace {SYSTEM_NAMESPACE} describe pod {pod}"),
+            ),
             error=DeployError,
             code="controller-manager-restart-failed",
         )
@@ -282,6 +287,9 @@ def build_hint(now: float) -> Hint:
     """Any change to a DaemonSet ends the back-off of its controller, which lasts many minutes."""
     return Hint(
         "repair or remove what rejects these Pods, and have Kubernetes retry them: ",
-        Command(f"{KUBECTL} annotate daemonsets --all --overwrite {RETRY_ANNOTATION}={now:.0f}"),
+        Command(
+            f"kubectl --namespace {SYSTEM_NAMESPACE} annotate daemonsets --all --overwrite"
+            f" {RETRY_ANNOTATION}={now:.0f}"
+        ),
         "; then run the same command again",
     )

@@ -6,9 +6,9 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.expansion import waiting_hosts
 from metalk8s_expand.operations.expansion.operation import MINION_LOG, Expansion
 from metalk8s_expand.operations.expansion.planning.plan import Plan
+from metalk8s_expand.operations.preflight import hosts as preflight_hosts
 from metalk8s_expand.operations.preflight.checks.context import Severity
 from metalk8s_expand.operations.preflight.findings import PreflightResult
-from metalk8s_expand.operations.preflight.hosts import run_host_preflight
 from metalk8s_expand.operations.preflight.render import format_unknown_checks
 from metalk8s_expand.platform.errors import ExpandError, LockedError, PreflightError, raise_if_error
 from metalk8s_expand.platform.messages import Command, Hint, build_command, to_notice
@@ -33,7 +33,7 @@ def select_usable_nodes(expansion: Expansion) -> Plan:
     resumption.start()
     nodes = plan.hosts_to_check
     hosts = resumption.finish(
-        run_host_preflight(
+        preflight_hosts.run_host_preflight(
             run.cluster, nodes, settings, run.clock, run.progress, starting=resumption.nodes
         )
     )

@@ -55,7 +55,7 @@ MERGED_MANAGERS = "ancient-changes"
 NODE_CONTROLLER = "kube-controller-manager"
 
 # A node or a profile, as it is written in the pillar.
-Entry = dict[str, Any]
+NodeEntry = dict[str, Any]
 
 
 @dataclass(frozen=True)
@@ -117,7 +117,7 @@ def _ensure_declarable(node_obj: NodeObject) -> None:
 
 
 def _ensure_no_difference(
-    entry: Entry, node_obj: NodeObject, owned: OwnedFields, defaults: NodeDefaults
+    entry: NodeEntry, node_obj: NodeObject, owned: OwnedFields, defaults: NodeDefaults
 ) -> None:
     name = get_name(node_obj)
     declared, problems = settings.parse_with_problems(_build_declaration({name: entry}, defaults))
@@ -132,7 +132,7 @@ def _ensure_no_difference(
         raise SettingsError(f"a registration would change it: {'; '.join(differences)}")
 
 
-def _build_declaration(entries: Mapping[str, Entry], defaults: NodeDefaults) -> dict[str, Any]:
+def _build_declaration(entries: Mapping[str, NodeEntry], defaults: NodeDefaults) -> dict[str, Any]:
     declaration: dict[str, Any] = {}
     if defaults.key_directory != DEFAULT_KEY_DIRECTORY:
         declaration["key_directory"] = defaults.key_directory
@@ -148,7 +148,7 @@ def _build_declaration(entries: Mapping[str, Entry], defaults: NodeDefaults) -> 
 
 def _build_entry(
     node_obj: NodeObject, owned: OwnedFields, defaults: NodeDefaults
-) -> tuple[Entry, list[str]]:
+) -> tuple[NodeEntry, list[str]]:
     """Return a Node's entry, and the labels and taints that are left out of it."""
     name, annotations = get_name(node_obj), get_annotations(node_obj)
     ssh = ssh_annotations.parse_annotations(name, annotations, defaults.key_directory)
@@ -165,7 +165,7 @@ def _build_entry(
         and profile.labels.items() <= labels.items()
     ]
     if profile := max(matching, key=lambda each: len(each.labels), default=None):
-        entry: Entry = {"profile": profile.name}
+        entry: NodeEntry = {"profile": profile.name}
         labels = {key: value for key, value in labels.items() if key not in profile.labels}
     else:
         entry = _describe_roles(node_roles, taints)
@@ -177,9 +177,9 @@ def _build_entry(
     return entry, omitted_labels + omitted_taints
 
 
-def _describe_roles(node_roles: Sequence[str], taints: Sequence[Taint]) -> Entry:
+def _describe_roles(node_roles: Sequence[str], taints: Sequence[Taint]) -> NodeEntry:
     role_by_taint = {Taint(roles.format_label_key(role)): role for role in roles.DECLARABLE}
-    entry: Entry = {"roles": list(node_roles)}
+    entry: NodeEntry = {"roles": list(node_roles)}
     if taints:
         entry["taints"] = [role_by_taint.get(taint) or taint.as_dict() for taint in taints]
     return entry

@@ -38,7 +38,8 @@ def list_notes(batch: Batch) -> Iterator[Notice]:
         yield from map(to_notice, _describe_abandoned(names, node_roles, request.reuses_name))
     # A replacement has its own notes on these.
     if declared and not request.replacement:
-        message = f"the declaration still lists {format_names(declared)}, which stays out"
+        listed = format_names(declared)
+        message = f"the declaration still lists {listed}, which stays out; delete it there"
         yield Notice("node-still-declared", message)
     if not plan.pending_work and not request.replacement:
         gone = [node.name for node in plan.nodes if not node.steps]

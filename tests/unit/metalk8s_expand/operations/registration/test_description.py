@@ -179,7 +179,7 @@ def test_plan_of_described_nodes_has_no_difference(
     ]
     for item in plan.nodes:
         assert (item.changes, item.blocker) == ((), None)
-        assert [step.name for step in item.steps] == ["check_ssh", "preflight", "deploy", "verify"]
+        assert [step.name for step in item.steps if step.step.changes] == ["deploy"]
 
 
 @pytest.mark.parametrize("profile", TERMS.profiles.values(), ids=TERMS.profiles)

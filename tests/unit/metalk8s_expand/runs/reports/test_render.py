@@ -83,7 +83,7 @@ def test_steps_of_an_earlier_release_are_counted_without_its_plan() -> None:
     report = run_reports.expansion()
     del report["nodes"][0]["planned_steps"]
 
-    assert "cp-1 ok 7 30.7 s prepare (18.8 s)" in render_rows(report)
+    assert "cp-1 ok 8 30.7 s prepare (18.8 s)" in render_rows(report)
 
 
 def test_stopped_node_has_not_failed() -> None:

@@ -22,8 +22,8 @@ from metalk8s_expand.operations.expansion.request import (
     build_expand_command,
 )
 from metalk8s_expand.operations.preflight import cluster_checks
+from metalk8s_expand.operations.preflight import hosts as preflight_hosts
 from metalk8s_expand.operations.preflight.findings import PreflightResult
-from metalk8s_expand.operations.preflight.hosts import run_host_preflight
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.messages import Notice
@@ -118,7 +118,7 @@ def preview_expansion(
             errors.append(predict_failure(settings.etcd_snapshot, snapshot.members or ()))
         hosts = PreflightResult()
         if preflight:
-            hosts = run_host_preflight(
+            hosts = preflight_hosts.run_host_preflight(
                 cluster, plan.hosts_to_check, settings, clock, progress, snapshot
             )
             errors.append(None if options.skip_failed else hosts.error())

@@ -55,17 +55,17 @@ from metalk8s_expand.runs.reports.render import render_losses
 from metalk8s_expand.runs.steps import PlannedStep, StepName
 
 
-class Action(NamedTuple):
+class NodeAction(NamedTuple):
     # In the table, and in the summary.
     label: str
     summary: str
     style: Style
 
 
-REFUSE = Action("! REFUSED", "refused", "bad")
-WAIT = Action("? wait", "to wait for", "warn")
-CHANGE = Action("~ change", "to change", "change")
-ADD = Action("+ add", "to add", "add")
+REFUSE = NodeAction("! REFUSED", "refused", "bad")
+WAIT = NodeAction("? wait", "to wait for", "warn")
+CHANGE = NodeAction("~ change", "to change", "change")
+ADD = NodeAction("+ add", "to add", "add")
 # The nodes that need attention come first.
 ACTIONS = (REFUSE, WAIT, CHANGE, ADD)
 
@@ -152,7 +152,7 @@ def render_confirmation(
     return [replace(block, complete=block.complete or verbose) for block in blocks]
 
 
-def _get_action(node: NodePlan) -> Action:
+def _get_action(node: NodePlan) -> NodeAction:
     if node.blocker:
         return REFUSE
     if node.only_waits:
@@ -263,7 +263,7 @@ def _list_adjustments(node: NodePlan) -> Iterator[str]:
 
 
 def _render_summary(plan: Plan) -> Block:
-    def count(action: Action) -> list[Segment]:
+    def count(action: NodeAction) -> list[Segment]:
         kinds = (("control-plane node", plan.control_plane), ("worker", plan.workers))
         numbers = [(sum(_get_action(e) == action for e in nodes), noun) for noun, nodes in kinds]
         if text := " and ".join(format_count(number, noun) for number, noun in numbers if number):
