@@ -1,12 +1,13 @@
 """Run one of a node's orchestrations, and repeat it after the failures that need no repair.
 
 Salt's states can be applied again, so a retry simply starts the whole orchestration anew.
-``Orchestration.run`` is the only loop that does so, and lists the reasons.
+``RetryLoop.run`` is the only place that does so, and lists the reasons.
 
-A reboot is one of them. Every 15 seconds, ``host_watch`` asks the minion for its uptime. If the
-host has started since the job has, the job is killed and repeated, up to three times. A host that
-responds to neither Salt nor SSH for about a minute counts as down instead, and is not retried.
-A failed node is left cordoned, or loses its new Node if no kubelet can have used it.
+A reboot is one of them. Every 15 seconds, the minion is asked for its uptime. If the host has
+started since the job has, the job is killed and repeated, up to three times. A job that fails
+sooner, for lack of a response, is repeated like one that a slow master has delayed. A host that
+responds to neither Salt nor SSH for about a minute fails as ``host-down``, without a retry: the
+operator repeats the command. A failed node stays cordoned, or loses its Node if that is unused.
 """
 
 from __future__ import annotations
@@ -50,6 +51,7 @@ from metalk8s_expand.platform.messages import (
 )
 from metalk8s_expand.platform.salt import orchestration_result
 from metalk8s_expand.platform.salt.orchestration_result import StateOutcome
+from metalk8s_expand.platform.salt.orchestrations import Orchestrations
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs import orphaned_jobs, slow_master
 from metalk8s_expand.runs.output.events import StepState
@@ -86,8 +88,8 @@ class Job:
     has_host_rebooted: bool = False
 
 
-class Orchestration:
-    """An orchestration that runs as a node's step. ``no_ops`` has the IDs of the states to skip."""
+class RetryLoop:
+    """Runs an orchestration as a node's step. ``no_ops`` has the IDs of the states to skip."""
 
     def __init__(
         self, expansion: Expansion, node: NodeSpec, step: str, sls: str, no_ops: Sequence[str] = ()
@@ -99,6 +101,7 @@ class Orchestration:
         self._sls = sls
         self._no_ops = no_ops
         self._traits = expansion.plans[node.name].traits
+        self._salt: Orchestrations = expansion.orchestrations
 
     def run(
         self,
@@ -111,8 +114,8 @@ class Orchestration:
         so ``wait_until_safe`` precedes each one.
         """
         expansion, run, node, step = self._expansion, self._run, self._node, self._step
-        # Each reason has its number of retries, and a task that returns whether it has caused the
-        # failure, once a retry can work.
+        # Each reason has a limit, and a task. If the reason applies, that task waits until a retry
+        # can work, and returns True.
         reasons = {
             "its host has rebooted": (3, self._recover_from_reboot),
             "the etcd member was still a learner": (1, self._recover_from_learner),
@@ -155,10 +158,10 @@ class Orchestration:
             run.progress(node.name, step, f"retrying, because {reason}")
 
     def _start(self, options: Mapping[str, object]) -> Job:
-        run, name, orchestrations = self._run, self._node.name, self._expansion.orchestrations
+        run, name = self._run, self._node.name
         began = run.clock.monotonic()
         deadline = began + self._expansion.settings.deploy_timeout
-        job = Job(orchestrations.generate_job_id(), run.clock.now(), deadline)
+        job = Job(self._salt.generate_job_id(), run.clock.now(), deadline)
         run.progress.log_job(name, self._step, job.id)
         # A later run must find the job, which may be running even if starting it raises an error.
         run.journal.job_started(name, job.id)
@@ -166,7 +169,7 @@ class Orchestration:
         pillar = {"orchestrate": {"node_name": name, "epoch": run.lock.epoch, **options}}
         log.debug("node %s: starting %s as job %s", name, self._sls, job.id)
         saltenv = format_saltenv(self._node.version)
-        orchestrations.start(job.id, self._sls, saltenv, pillar, self._no_ops)
+        self._salt.start(job.id, self._sls, saltenv, pillar, self._no_ops)
         elapsed = run.clock.monotonic() - began
         run.progress.step(name, self._step, StepState.STARTED, elapsed, job.id)
         return job
@@ -177,18 +180,17 @@ class Orchestration:
         It would otherwise wait minutes for a job that the minion has lost.
         """
         run, name, hosts = self._run, self._node.name, self._expansion.hosts
-        orchestrations = self._expansion.orchestrations
         began = run.clock.monotonic()
         activity = JobActivity(run, self._node, self._step, self._traits)
 
         def poll() -> Task[object]:
-            while (result := orchestrations.result(job.id)) is None:
+            while (result := self._salt.result(job.id)) is None:
                 self._ensure_running(job)
                 if hosts.has_rebooted_since(name, began):
                     orphaned_jobs.kill_orchestration(run, name, job.id)
                     job.has_host_rebooted = True
                     break
-                states = orchestrations.pop_started_states(job.id)
+                states = self._salt.pop_started_states(job.id)
                 activity.update(states, hosts.is_minion_unresponsive(name))
                 yield POLL_INTERVAL_S
             return result
@@ -200,7 +202,7 @@ class Orchestration:
                 orphaned_jobs.kill_orchestration(run, name, job.id)
             raise
         finally:
-            orchestrations.forget_states(job.id)
+            self._salt.forget_states(job.id)
 
     def _ensure_running(self, job: Job) -> None:
         if self._run.clock.monotonic() > job.deadline:
@@ -216,7 +218,7 @@ class Orchestration:
                 ),
                 job=job.id,
             )
-        if self._expansion.orchestrations.is_dead(job.id):
+        if self._salt.is_dead(job.id):
             raise DeployError(
                 f"the process of {self._sls} exited without a result; it may have been killed, or"
                 " the master may be out of memory",

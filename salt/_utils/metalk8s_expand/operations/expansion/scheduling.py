@@ -324,7 +324,8 @@ def _list_join_steps(each: NodePlan) -> list[Step]:
 def _run_steps(expansion: Expansion, each: NodePlan, steps: list[Step]) -> Task[bool]:
     """Call each step's ``run`` in order, and return whether all have succeeded.
 
-    No error escapes, because other nodes have jobs running.
+    ``run_steps`` only adds the journal and the events, and stores an error instead of raising it,
+    because other nodes have jobs running.
     """
     yield from expansion.run_steps(each.name, steps, expansion, each.node)
     if has_failed := each.name in expansion.errors:

@@ -27,7 +27,7 @@ from metalk8s_expand.deployments.cluster_wide.stale_proxies import unmark_stale
 from metalk8s_expand.deployments.interface.traits import EtcdJoin
 from metalk8s_expand.operations.drain import Drain
 from metalk8s_expand.operations.expansion import cordons
-from metalk8s_expand.operations.expansion.deploy import Orchestration
+from metalk8s_expand.operations.expansion.deploy import RetryLoop
 from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.operation import (
     RETRY_HINT,
@@ -83,7 +83,7 @@ def prepare_host(expansion: Expansion, node: NodeSpec) -> Task[None]:
         _set_up_salt_ssh(expansion, node)
         # The states depend on whether an earlier attempt has installed the minion.
         set_up = partial(get_installer(run.cluster, node).set_up_preparation, run, node, states)
-        yield from Orchestration(expansion, node, StepName.PREPARE, PREPARE_NODE_SLS).run(set_up)
+        yield from RetryLoop(expansion, node, StepName.PREPARE, PREPARE_NODE_SLS).run(set_up)
         # After a failure, the job may still be running and need the entry.
         roster.delete_entry(run.cluster.opts, node.name)
         if not progress.is_former_node:
@@ -227,7 +227,7 @@ def reason_to_deploy(plan: NodePlan) -> Text | None:
 
 
 def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
-    """Run ``metalk8s.orchestrate.deploy_node``. ``Orchestration.run`` starts and repeats it."""
+    """Run ``metalk8s.orchestrate.deploy_node``. ``RetryLoop.run`` starts and repeats it."""
     run, name, journal = expansion.run, node.name, expansion.run.journal
     plan = expansion.plans[name]
     traits, adjustments = plan.traits, plan.adjustments
@@ -260,8 +260,9 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
             yield from wait_for_control_plane(expansion, node)
 
     options, no_ops = _adjust_states(expansion, plan)
-    orchestration = Orchestration(expansion, node, StepName.DEPLOY, DEPLOY_NODE_SLS, no_ops)
-    deployment = orchestration.run(lambda: options, recheck)
+    loop = RetryLoop(expansion, node, StepName.DEPLOY, DEPLOY_NODE_SLS, no_ops)
+    deployment = loop.run(lambda: options, recheck)
+    # This drives that task, and meanwhile starts the Pod test's Pod on another node.
     yield from pod_verification.start_peer_during(expansion, name, deployment)
     if learner := expansion.learners.get(name):
         # The deployment has normally waited for the promotion, so this returns immediately.

@@ -131,17 +131,17 @@ def execute_expansion(planned: PlannedExpansion) -> OperationResult:
     already_unready = find_unready_pods(run, changing)
 
     draining, deploying = changing.select(StepName.DRAIN), changing.deploying
-    only_updated = changing.without(deploying | draining)
-    deployed = changing.only(deploying - draining)
-    drained = changing.only(draining)
+    to_update = changing.without(deploying | draining)
+    to_deploy = changing.only(deploying - draining)
+    to_drain = changing.only(draining)
     # A node that is to be drained stays in service until its turn.
     expansion.unverified = changing.select(StepName.UNCORDON) - draining
     # A deployment may need the minions that these nodes' steps reconnect.
-    schedule(expansion, only_updated)
+    schedule(expansion, to_update)
     _refresh_mine(expansion, changing)
     try:
-        schedule(expansion, deployed)
-        schedule(expansion, drained)
+        schedule(expansion, to_deploy)
+        schedule(expansion, to_drain)
     finally:
         expansion.pod_test.delete_waiting_pair()
 
