@@ -9,7 +9,7 @@ from metalk8s_expand.platform.kubernetes.objects import get_labels
 from tests.simulation import situations, world
 from tests.simulation.cluster import METALK8S, SPARE_ADDRESS, STANDALONE
 from tests.simulation.faults import TRANSIENT, list_changes, list_faults
-from tests.simulation.machines import MINION, Machine
+from tests.simulation.machines import KUBELET, MINION, Machine
 
 pytestmark = pytest.mark.heavy
 
@@ -403,3 +403,19 @@ def test_removal_does_not_cordon_a_node_that_was_created_after_its_plan(operator
 
     assert (outcome.errors[0]["code"], outcome.events) == ("node-deleted", [])
     assert operator.run("remove_node w-1").exit_code == 0
+
+
+def test_health_notices_a_kubelet_that_has_only_just_stopped(operator, cluster):
+    cluster.stop("cp-1", KUBELET)
+
+    assert operator.run("health").exit_code == 8
+
+
+def test_reboot_is_new_once_another_has_finished_its_nodes(operator, cluster):
+    cluster.machine("cp-2").inhibited_until = float("inf")
+    assert operator.run("reboot_node cp-1,cp-2").exit_code != 0
+    cluster.machine("cp-2").inhibited_until = 0
+    assert operator.run("reboot_node cp-2 sls=patch").exit_code == 0
+
+    assert operator.run("reboot_node cp-1,cp-2").exit_code == 0
+    assert cluster.machine("cp-1").boots == 2

@@ -126,7 +126,20 @@ class Intentions:
             self._unfinished_boots -= set(outcome.names)
             for name in ended:
                 del self.rebooted[name]
+            self._end_completed_reboots(set(outcome.names))
             self._has_reboot_ended = bool(outcome.result and not outcome.fault)
+
+    def _end_completed_reboots(self, finished):
+        """An earlier request is over once another has finished the nodes that it had left."""
+        for request, _ in list(self.rebooted.values()):
+            own = {name for name, (other, _) in self.rebooted.items() if other == request}
+            is_completed = set(request[0]) <= finished | {
+                n for n in own if not self.is_rebooting(n)
+            }
+            if own and is_completed and not finished.isdisjoint(request[0]):
+                self.boots_before.pop(repr(request), None)
+                for name in own:
+                    del self.rebooted[name]
 
     def _read_uid(self, name):
         return self._cluster.kube.nodes_by_name.get(name, {"metadata": {}})["metadata"].get("uid")

@@ -37,6 +37,7 @@ from metalk8s_expand.runs.locking import holder, lock
 from metalk8s_expand.runs.reports import storage
 from tests.fakes import salt_loaders
 from tests.simulation import ssh
+from tests.simulation.machines import KUBELET
 
 # ``cluster`` is the one that was last created or called.
 current = SimpleNamespace(cluster=None)
@@ -164,7 +165,17 @@ def _list_shortcuts():
     yield client, "ThreadPoolExecutor", lambda max_workers: nullcontext(SimpleNamespace(map=map))
     yield os, "fsync", lambda descriptor: None
     yield capacity, "find_deployment_limit", lambda opts, wanted: None
-    yield verification, "find_unreachable_kubelets", lambda addresses: {}
+    yield verification, "find_unreachable_kubelets", _find_stopped_kubelets
+
+
+def _find_stopped_kubelets(addresses):
+    """A running host refuses the connection at once, so this needs no time and has no faults."""
+    machines = current.cluster.machines
+    return {
+        name: f"{address}: Connection refused"
+        for name, address in addresses.items()
+        if address in machines and machines[address].is_on and not machines[address].runs(KUBELET)
+    }
 
 
 def _list_thread_replacements():
