@@ -419,3 +419,13 @@ def test_reboot_is_new_once_another_has_finished_its_nodes(operator, cluster):
 
     assert operator.run("reboot_node cp-1,cp-2").exit_code == 0
     assert cluster.machine("cp-1").boots == 2
+
+
+def test_approved_wait_suggests_a_redeployment_without_its_digest(operator, cluster):
+    cluster.stop_kubelet("w-1")
+    digest = cluster.plan("w-1")["digest"][:12]
+
+    outcome = operator.run(f"expand w-1 plan={digest}")
+
+    assert outcome.exit_code == 8
+    assert any(each.endswith("redeploy=True") for each in outcome.errors[0]["commands"])

@@ -133,6 +133,9 @@ def compare(request, suggestion):
         applies &= not is_update or option not in ("accept_loss", "drain_timeout_s")
         # A preview is for a new approval.
         applies &= option != "plan" or not is_preview(suggestion)
+        # A digest would refuse a deployment that its plan does not have.
+        is_new_deployment = "redeploy" in keywords and "redeploy" not in parse_command(request)[2]
+        applies &= option != "plan" or not is_new_deployment
         # The same nodes can be given without their keyword.
         applies &= option != "nodes" or list_names(suggestion) != list_names(request)
         # A further loss is added to those that are accepted already.
