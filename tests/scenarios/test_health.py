@@ -52,9 +52,9 @@ def test_healthy_cluster_has_no_warning(cluster):
 
 def test_only_a_late_kubelet_is_waited_for(cluster):
     check(cluster)
-    # Between two renewals, a live kubelet looks just like this one.
+    # Between two renewals, only its port tells it from a live kubelet.
     cluster.stop("w-1", KUBELET)
-    assert check(cluster)["healthy"]
+    assert list_problems(check(cluster)) == [("kubelet-unreachable", "w-1")]
     assert cluster.clock.time - cluster.called_at < 1
 
     cluster.wait(16)
