@@ -129,7 +129,9 @@ def check_health(
         failures, untested = _run_pod_test(audit, ready, clock, progress)
 
     # Causes come before their effects: unfinished work, the cluster, a kubelet, its Pods.
-    faults.sort(key=lambda each: each.code not in KUBELET_CODES)
+    faults.sort(
+        key=lambda e: (e.code not in verification.KUBELET_CODES, e.code not in KUBELET_CODES)
+    )
     own_work, other_work = _check_unfinished_work(audit, clock.now())
     # An etcd member is reported both for etcd and for its node.
     problems = list(dict.fromkeys([*own_work, *causes, *faults, *failures]))
