@@ -133,9 +133,8 @@ class Intentions:
         """An earlier request is over once another has finished the nodes that it had left."""
         for request, _ in list(self.rebooted.values()):
             own = {name for name, (other, _) in self.rebooted.items() if other == request}
-            is_completed = set(request[0]) <= finished | {
-                n for n in own if not self.is_rebooting(n)
-            }
+            verified = {name for name in own if not self.is_rebooting(name)}
+            is_completed = finished.union(verified).issuperset(request[0])
             if own and is_completed and not finished.isdisjoint(request[0]):
                 self.boots_before.pop(repr(request), None)
                 for name in own:

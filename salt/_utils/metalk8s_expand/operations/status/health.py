@@ -129,9 +129,7 @@ def check_health(
         failures, untested = _run_pod_test(audit, ready, clock, progress)
 
     # Causes come before their effects: unfinished work, the cluster, a kubelet, its Pods.
-    faults.sort(
-        key=lambda e: (e.code not in verification.KUBELET_CODES, e.code not in KUBELET_CODES)
-    )
+    faults.sort(key=_rank_fault)
     own_work, other_work = _check_unfinished_work(audit, clock.now())
     # An etcd member is reported both for etcd and for its node.
     problems = list(dict.fromkeys([*own_work, *causes, *faults, *failures]))
@@ -147,6 +145,13 @@ def check_health(
         untested=[*untested, *_describe_unchecked_nodes(audit)],
         error=_build_error(audit, problems, certificates) if problems else None,
     )
+
+
+def _rank_fault(fault: Notice) -> int:
+    """A kubelet that has stopped explains its closed port, and both explain its Pods."""
+    if fault.code in verification.KUBELET_CODES:
+        return 0
+    return 1 if fault.code in KUBELET_CODES else 2
 
 
 def _read_audit(

@@ -126,13 +126,13 @@ def find_interrupted_upgrades(
     cluster: ClusterContext,
     snapshot: ClusterSnapshot,
     nodes: Sequence[NodeSpec],
-    conditions: Mapping[str, NodeDiagnosis],
+    diagnoses: Mapping[str, NodeDiagnosis],
 ) -> dict[str, Notice]:
     """Reject each node to deploy, or that a deployment has cordoned, if its upgrade broke off."""
     control_plane = snapshot.control_plane
     blockers = {}
     for node in nodes:
-        node_obj, condition = snapshot.nodes[node.name], conditions[node.name]
+        node_obj, condition = snapshot.nodes[node.name], diagnoses[node.name]
         if (
             (condition.deploy_reason or condition.redeploy or is_cordoned_by_deployment(node_obj))
             and get_installer(cluster, node).traits.runs_in_upgrades
